@@ -20,6 +20,7 @@ impl RecentUsage {
         if !self.0.contains_key(&key) {
             self.0.retain(|_, windows| windows.back().is_some_and(|(last, _)| is_recent(*last, now)));
         }
+
         let windows = self.0.entry(key).or_default();
         while windows.len() >= MAX_WINDOWS || windows.front().is_some_and(|(first, _)| !is_recent(*first, now)) {
             windows.pop_front();
@@ -29,8 +30,8 @@ impl RecentUsage {
 
     /// Replaces a reservation in the closed window `number` with the actual usage.
     pub(crate) fn settle(&mut self, key: &Key, number: u64, reserved: u64, actual: u64) {
-        if let Some((_, used)) = self.0.get_mut(key).into_iter().flatten().find(|(window, _)| window.number() == number)
-        {
+        let mut windows = self.0.get_mut(key).into_iter().flatten();
+        if let Some((_, used)) = windows.find(|(window, _)| window.number() == number) {
             *used = used.saturating_sub(reserved).saturating_add(actual);
         }
     }

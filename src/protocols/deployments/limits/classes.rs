@@ -36,13 +36,19 @@ struct ClassEntry {
 impl Classes {
     /// Replaces the configured classes. `is_used` returns whether a handle or permit still refers to a class number.
     pub(crate) fn configure(&mut self, classes: &[Class], is_used: impl Fn(ClassNo) -> bool) {
-        self.0.iter_mut().for_each(|known| known.weight = None);
+        for known in &mut self.0 {
+            known.weight = None;
+        }
+
         if self.0.is_empty() && !classes.is_empty() {
             self.0.push(ClassEntry::new(&Class { name: DEFAULT_CLASS.into(), weight: 1 }));
         }
-        if let Some(default) = self.0.first_mut().filter(|_| !classes.is_empty()) {
+        if !classes.is_empty()
+            && let Some(default) = self.0.first_mut()
+        {
             default.weight = Some(1); // Overwritten below if the default class is configured explicitly.
         }
+
         for class in classes {
             let index = self.0.iter().position(|known| known.name == class.name);
             let index = index.or_else(|| {
@@ -52,6 +58,7 @@ impl Classes {
                 })
             });
             let index = index.or_else(|| (self.0.len() >= MAX_TRACKED_CLASSES).then_some(MAX_TRACKED_CLASSES - 1));
+
             match index {
                 Some(index) if self.0[index].name == class.name => self.0[index].weight = Some(class.weight),
                 Some(index) => self.0[index] = ClassEntry::new(class),
@@ -200,8 +207,10 @@ impl ClassWindows {
     /// Returns the shares of window `number`, and those of the window before it.
     pub(crate) fn with_previous(&mut self, number: u64) -> Option<(&mut ClassShares, &ClassShares)> {
         let mut both = self.open.range_mut(number.checked_sub(1)?..=number);
-        let previous = both.next()?.1.shares.as_ref()?;
-        Some((both.next()?.1.shares.as_mut()?, previous))
+        let (_, previous) = both.next()?;
+        let previous = previous.shares.as_ref()?;
+        let (_, current) = both.next()?;
+        Some((current.shares.as_mut()?, previous))
     }
 
     pub(crate) fn all_shares(&mut self) -> impl Iterator<Item = &mut ClassShares> {
@@ -232,7 +241,14 @@ impl ClassWindows {
 #[derive(Debug, Default)]
 pub(crate) struct PeakDemand {
     block: u64,
-    peaks: Vec<[u64; 2]>,
+    peaks: Vec<Peak>,
+}
+
+/// One class's peak demand in two consecutive periods.
+#[derive(Clone, Copy, Debug, Default)]
+struct Peak {
+    current: u64,
+    previous: u64,
 }
 
 impl PeakDemand {
@@ -243,18 +259,23 @@ impl PeakDemand {
         let block = window.start().unix_ms() / BLOCK_MS.max(length_ms);
         if block > self.block {
             let is_next = block == self.block + 1;
-            self.peaks.iter_mut().for_each(|most| *most = [0, if is_next { most[0] } else { 0 }]);
+            for peak in &mut self.peaks {
+                *peak = Peak { current: 0, previous: if is_next { peak.current } else { 0 } };
+            }
             self.block = block;
         }
+
         if self.peaks.len() < asked.len() {
-            self.peaks.resize(asked.len(), [0, 0]);
+            self.peaks.resize(asked.len(), Peak::default());
         }
-        self.peaks.iter_mut().zip(asked).for_each(|(most, asked)| most[0] = most[0].max(*asked));
+        for (peak, asked) in self.peaks.iter_mut().zip(asked) {
+            peak.current = peak.current.max(*asked);
+        }
     }
 
     /// Returns each class's weight and recent peak demand, from which its share of the next window is computed.
     pub(crate) fn terms(&self, weights: impl Iterator<Item = u32>) -> Vec<ClassDemand> {
-        let asked = self.peaks.iter().map(|most| most[0].max(most[1])).chain(std::iter::repeat(0));
+        let asked = self.peaks.iter().map(|peak| peak.current.max(peak.previous)).chain(std::iter::repeat(0));
         weights.zip(asked).map(|(weight, asked)| ClassDemand { weight, asked }).collect()
     }
 }

@@ -36,6 +36,7 @@ impl Limits {
         if state.open.get(&first.number()).is_none_or(|account| account.released_steps() > 0) {
             return 0; // The first window is not open, or is already allocated.
         }
+
         let Some(both) = self.overlap(key, first).filter(|both| both.new == key) else { return 0 };
         let last = self.keys[both.old].open.values().filter(|account| account.window.end() > first.start());
         last.map(|account| account.given()).sum()
@@ -43,15 +44,21 @@ impl Limits {
 
     fn overlap(&self, key: KeyNo, window: Window) -> Option<Overlap> {
         let limit = &self.all[self.keys[key].limit];
-        let (unit, from) = (self.keys[key].key.quota.unit(), self.keys[key].ring.from());
+        let unit = self.keys[key].key.quota.unit();
+        let from = self.keys[key].ring.from();
+
         // Search `tracked`, the list of all tracked quotas, because it keeps an ended quota until its windows have
         // closed.
         let others = limit.tracked.iter().copied().filter(|other| *other != key && self.keys[*other].enforced);
         let of_unit = others.filter(|other| self.keys[*other].key.quota.unit() == unit);
-        let mut overlaps = of_unit.map(|other| match self.keys[other].ring.from() < from {
-            true => Overlap { old: other, new: key, until: self.keys[other].ring.until() },
-            false => Overlap { old: key, new: other, until: self.keys[key].ring.until() },
+        let mut overlaps = of_unit.map(|other| {
+            if self.keys[other].ring.from() < from {
+                Overlap { old: other, new: key, until: self.keys[other].ring.until() }
+            } else {
+                Overlap { old: key, new: other, until: self.keys[key].ring.until() }
+            }
         });
+
         overlaps.find(|both| {
             let begins = self.keys[both.new].ring.from();
             let reaches = if both.new == key { window.start() < both.until } else { window.end() > begins };

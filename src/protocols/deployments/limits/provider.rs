@@ -106,6 +106,7 @@ impl Learned {
         let configured = u128::from(quota.rate_per_minute()).max(1);
         let others = self.others.saturating_add(self.others / MARGIN_DIVISOR);
         let mut ours = u128::from(self.limit.saturating_sub(others));
+
         if let Some((used, left)) = self.seen {
             let is_same_minute = minute_of(self.at) == minute_of(start);
             // Until a response reports on this minute, allow only `INITIAL_PERCENT` of the quota that the provider is
@@ -119,6 +120,7 @@ impl Learned {
                 ours * released / (100 * MINUTE.as_millis())
             };
         }
+
         let ours = ours.max(configured / MIN_USABLE_DIVISOR);
         let taken = configured.saturating_sub(ours) * u128::from(self.weight(now)) / 1_000;
         let left = u128::from(amount) * (configured - taken) / configured;
@@ -133,8 +135,11 @@ impl Learned {
     /// Returns how much more this fleet can use in the current minute, given that the upstream reported `left`
     /// remaining.
     fn headroom(&self, left: u64, now: Timestamp) -> u128 {
-        let [left, others, minute] = [u128::from(left), u128::from(self.others), MINUTE.as_millis()];
+        let left = u128::from(left);
+        let others = u128::from(self.others);
+        let minute = MINUTE.as_millis();
         let rest = others * (minute - u128::from(self.at.unix_ms()) % minute) / minute;
+
         // Gradually release a little of what is set aside for clients outside this fleet, to probe whether they really
         // use it. Without quota we would send no requests and get no new rate-limit headers.
         let passed = now.since(self.at).as_millis();
@@ -159,10 +164,9 @@ pub(crate) struct ProviderEstimates(BTreeMap<Unit, Estimate>);
 #[derive(Clone, Copy, Debug)]
 struct Estimate {
     current: Learned,
-    /// A pair: how much of the upstream's limit clients outside this fleet were last estimated to use before the
-    /// current minute, and the number of the current minute. New estimates in that minute are blended with the first
-    /// value.
-    before: (u64, u64),
+    /// How much of the upstream's limit clients outside this fleet were last estimated to use before the minute of
+    /// `current`. New estimates in that minute are blended with it.
+    others_before: u64,
     /// Whether this estimate of the provider's limit comes from a response to this replica's own request, rather than
     /// from a peer.
     own: bool,
@@ -185,14 +189,23 @@ impl Estimate {
         let others = u128::from(self.current.others) * left.as_millis() / whole.as_millis();
         Learned { others: others as u64, ..self.current }
     }
+
+    /// Returns the estimated usage by clients outside this fleet before the minute that contains `at`.
+    fn others_before(&self, at: Timestamp) -> u64 {
+        if minute_of(self.current.at) == minute_of(at) { self.others_before } else { self.faded(true, at).others }
+    }
 }
 
 impl ProviderEstimates {
     /// Updates the estimate from the rate-limit headers of a response. `snapshot` is the fleet's usage when the request
     /// was sent.
     pub(crate) fn learn(&mut self, snapshot: UsageSnapshot, reported: ProviderLimit) {
-        let [limit, left] = [reported.limit, reported.left].map(|amount| amount.min(Quota::MAX_AMOUNT));
-        let reported = ProviderLimit { limit, left, ..reported };
+        let reported = ProviderLimit {
+            limit: reported.limit.min(Quota::MAX_AMOUNT),
+            left: reported.left.min(Quota::MAX_AMOUNT),
+            ..reported
+        };
+
         let passed = snapshot.at.unix_ms() % MINUTE.as_millis() as u64;
         let known = self.0.get(&reported.unit).map(|known| known.faded(true, snapshot.at));
         let (others, seen) = match snapshot.used[reported.unit as usize] {
@@ -204,6 +217,7 @@ impl ProviderEstimates {
                 (self.used_by_others(snapshot, reported, used), Some((used, reported.left)))
             }
         };
+
         self.store_own(reported.unit, Learned { limit: reported.limit, others, seen, at: snapshot.at }, true);
     }
 
@@ -212,11 +226,9 @@ impl ProviderEstimates {
         let passed = snapshot.at.unix_ms() % MINUTE.as_millis() as u64;
         let seen = reported.limit.saturating_sub(reported.left).saturating_sub(used);
         let whole = (u128::from(seen) * MINUTE.as_millis() / u128::from(passed)).min(u128::from(reported.limit));
-        let minute = minute_of(snapshot.at);
-        let before = self.0.get(&reported.unit).map_or(0, |known| match known.before {
-            (before, of) if of == minute => u128::from(before),
-            _ => u128::from(known.faded(true, snapshot.at).others),
-        });
+
+        let before = self.0.get(&reported.unit).map_or(0, |known| u128::from(known.others_before(snapshot.at)));
+
         // Average two estimates of the outside clients' usage: the one extrapolated from this minute so far, and the
         // previous minute's. The weight of the first grows from 0 to 100% over the first 30 s.
         let weight = u128::from((2 * passed).min(60_000));
@@ -232,11 +244,13 @@ impl ProviderEstimates {
         if is_near_boundary || known.is_some_and(|known| minute_of(known.at) == minute_of(snapshot.at)) {
             return;
         }
+
         let limit = known.map_or_else(|| quota.rate_per_minute(), |known| known.limit);
         let before =
             known.map_or(0, |known| u128::from(known.others) * u128::from(known.weight(snapshot.at)) / 1_000) as u64;
         let [min, max] = STEP_DIVISORS.map(|part| before.saturating_add(limit / part).min(limit));
         let used = snapshot.used[quota.unit() as usize].unwrap_or(limit);
+
         // A 429 in two consecutive minutes probably has the same cause, so raise the estimate of usage by clients
         // outside this fleet by a larger step.
         let is_second = known.is_some_and(|known| minute_of(known.at) + 1 == minute_of(snapshot.at));
@@ -251,6 +265,7 @@ impl ProviderEstimates {
         let Some(known) = self.for_quota(quota, now).filter(|known| known.can_be_withdrawn(now)) else {
             return false;
         };
+
         let largest = quota.largest_claim();
         let is_blocking = known.left_of(quota, largest, now, now) < amount.saturating_mul(2).min(largest);
         if is_blocking {
@@ -270,18 +285,14 @@ impl ProviderEstimates {
     /// Stores an estimate of the provider's limit for `unit`, if it is newer than the stored one. `own` is true if it
     /// was learned from one of this replica's requests, and false if from a peer.
     pub(crate) fn store(&mut self, unit: Unit, learned: Learned, own: bool) {
-        let minute = minute_of(learned.at);
         let known = self.0.get(&unit).copied();
         if known.is_some_and(|known| known.current.at >= learned.at) {
             return;
         }
-        let before = match known {
-            Some(known) if known.before.1 == minute => known.before,
-            Some(known) => (known.faded(true, learned.at).others, minute),
-            None => (learned.others, minute),
-        };
+
+        let others_before = known.map_or(learned.others, |known| known.others_before(learned.at));
         let has_headers = known.and_then(|known| known.has_headers);
-        self.0.insert(unit, Estimate { current: learned, before, own, has_headers });
+        self.0.insert(unit, Estimate { current: learned, others_before, own, has_headers });
     }
 
     /// Returns each unit's estimate of the upstream's limit, unless it has expired. The flag is true if the estimate

@@ -25,18 +25,23 @@ impl Deployments {
         if request.burst().is_none_or(|burst| burst.wait <= request.waited) {
             return false;
         }
+
         let is_refundable =
             self.limits.in_force(limit, now).any(|key| self.is_largely_refundable(fleet, key, request, now));
         let saturation = self.limits[limit].saturated.entry(request.class).or_default();
         saturation.record_cause(is_refundable);
+
         // A request that has waited before is judged as of its arrival.
-        let (arrived, clock) = (now.minus(request.waited), fleet.time.clock);
+        let arrived = now.minus(request.waited);
+        let clock = fleet.time.clock;
         let ahead = || self.queues.ahead_of(limit, request, clock, AdmissionRequest::expected_usage);
+        let is_queue_young = || {
+            let waited_ms = self.queues.waited_ms(limit, request.class, clock.minus(request.waited));
+            waited_ms.is_none_or(|ms| u64::from(ms) < MAX_BURST_AGE_MS)
+        };
+
         saturation.first_rejected(now).is_none_or(|first| arrived.since(first) <= request.wait)
-            && self
-                .queues
-                .waited_ms(limit, request.class, clock.minus(request.waited))
-                .is_none_or(|ms| u64::from(ms) < MAX_BURST_AGE_MS)
+            && is_queue_young()
             && self.queues.has_room_in_burst(limit, request.class, self.limits[limit].classes.configured().count())
             && self.expects_refunds(fleet, limit, request, now)
             && self.will_have_capacity(fleet, limit, request, ahead(), now)
@@ -44,8 +49,9 @@ impl Deployments {
 
     /// Returns the first queued request of a class, unless rejections show that its traffic does not fit.
     fn first_of_fitting_burst(&self, limit: LimitNo, class: ClassNo, now: Timestamp) -> Option<&AdmissionRequest> {
-        let has_rejected = self.limits[limit].saturated.get(&class).is_some_and(|it| it.first_rejected(now).is_some());
-        self.queues.first_of(limit, class).filter(|_| !has_rejected)
+        let saturation = self.limits[limit].saturated.get(&class);
+        let has_rejected = saturation.is_some_and(|saturation| saturation.first_rejected(now).is_some());
+        if has_rejected { None } else { self.queues.first_of(limit, class) }
     }
 
     /// Returns whether refunds will come, from requests in flight or from those queued ahead. At the start of a window
@@ -92,6 +98,7 @@ impl Deployments {
     ) -> bool {
         let now = fleet.time.advance(now);
         let Some(request) = self.queues.revise(limit, ticket, estimate) else { return false };
+
         if self.queues.is_first_of(limit, request.class, ticket) {
             self.serve(fleet, limit, now);
         }
@@ -107,19 +114,22 @@ impl Deployments {
             let ahead = ahead.entry(request.class).or_insert(Claim::NOTHING);
             // Other classes are left out, so that a brief queue of theirs does not end a long wait.
             let has_turn =
-                || self.turn_comes(fleet, limit, &queued.remaining(fleet.time.clock), (*ahead, Claim::NOTHING), now);
+                || self.turn_comes(fleet, limit, &queued.remaining(fleet.time.clock), *ahead, Claim::NOTHING, now);
             let fits = request.burst().is_none()
                 || self.waits_long(limit, request, now) && has_turn()
                 || self.will_have_capacity(fleet, limit, request, *ahead, now);
+
             if fits {
                 *ahead = ahead.zip_with(request.expected_usage(), u64::saturating_add);
             }
             fits
         };
+
         let fits: Vec<bool> = self.queues.queued(limit).map(&mut will_fit).collect();
         for index in self.queues.record_review(limit, &fits, now).into_iter().rev() {
             self.reject_at(fleet, limit, index, now);
         }
+
         self.serve(fleet, limit, now);
     }
 
@@ -128,6 +138,7 @@ impl Deployments {
     pub(crate) fn burst_refunds(&self, fleet: &Fleet, key: KeyNo, request: &AdmissionRequest, now: Timestamp) -> u64 {
         let state = &self.limits.keys[key];
         let unit = state.key.quota.unit();
+
         // A refund goes to the window that was charged. So refunds in earlier windows help only in a token bucket,
         // where unused quota carries over.
         let current = state.window_at(now).number();
@@ -136,15 +147,21 @@ impl Deployments {
         let usages = accounts.map(|account| account.usage(&state.ring));
         let held = usages.fold(0_u64, |held, usage| held.saturating_add(usage.reserved.saturating_sub(usage.refunded)));
         let here = request.expected_refunds().amount(unit).min(held);
+
         // Add the refunds expected on peers from the quota that this replica transferred to them. Assume that their
         // requests refund the same fraction of their reservations as `request`.
         let claim = request.claim.amount(unit);
         let unused = claim.saturating_sub(request.expected_usage().amount(unit));
         // Peers show no activity until their responses end, which in a burst can take longer than `wait`.
-        let burst = request.burst().filter(|_| self.first_of_fitting_burst(state.limit, request.class, now).is_some());
-        let silence = burst.map_or(request.wait, |burst| burst.wait.max(request.wait));
+        let silence = match request.burst() {
+            Some(burst) if self.first_of_fitting_burst(state.limit, request.class, now).is_some() => {
+                burst.wait.max(request.wait)
+            }
+            _ => request.wait,
+        };
         let at_peers =
             u128::from(self.net_transferred(fleet, key, silence, now)) * u128::from(unused) / u128::from(claim.max(1));
+
         here.saturating_add(at_peers as u64)
     }
 
@@ -160,14 +177,14 @@ impl Deployments {
     ) -> bool {
         self.limits.in_force(limit, now).all(|key| {
             let state = &self.limits.keys[key];
-            let (unit, window) = (state.key.quota.unit(), state.window_at(now));
+            let unit = state.key.quota.unit();
+            let window = state.window_at(now);
+
             let balance = state.available_to(request.class, window.number(), now);
             let refunds = self.burst_refunds(fleet, key, request, now);
-            let coming = state.part_of_free(
-                request.class,
-                refunds.saturating_add(self.allocated_within(fleet, key, &request.claim, request.wait, now)),
-                now,
-            );
+            let allocated = self.allocated_within(fleet, key, &request.claim, request.wait, now);
+            let coming = state.part_of_free(request.class, refunds.saturating_add(allocated), now);
+
             // One replica's share may be smaller than the request's whole reservation. While refunds are expected,
             // require only its expected usage to fit: peers may transfer the rest, or the reservation may be revised
             // down.
@@ -175,6 +192,7 @@ impl Deployments {
                 if refunds > 0 && fleet.roster.peers().next().is_some() { 0 } else { request.claim.amount(unit) };
             let wanted = ahead.amount(unit).saturating_add(request.expected_usage().amount(unit)).max(claim);
             let missing = wanted.saturating_sub(balance.saturating_add(coming));
+
             // Count on transfers from peers only if the local balance of this quota covers the request, which means
             // that another quota of the limit is blocking it. If this quota is the one that is short, peers have
             // already been asked for all that they will transfer.

@@ -18,7 +18,11 @@ impl Deployments {
             && !fleet.roster.is_leaving()
             && fleet.roster.unresolved().next().is_none()
             && fleet.roster.peers().all(|(id, _)| fleet.is_reachable(id, now));
-        let Some(first) = fleet.roster.earliest_first().filter(|_| is_known) else { return Vec::new() };
+        if !is_known {
+            return Vec::new();
+        }
+        let Some(first) = fleet.roster.earliest_first() else { return Vec::new() };
+
         let of_limit = |limit| {
             let quotas = self.limits.in_force(limit, now).filter_map(|key| self.closed_quota(fleet, key, first, now));
             quotas.max_by_key(|closed| closed.until)
@@ -28,8 +32,10 @@ impl Deployments {
 
     fn closed_quota(&self, fleet: &Fleet, key: KeyNo, first: Timestamp, now: Timestamp) -> Option<Closed> {
         let state = &self.limits.keys[key];
-        let (quota, window) = (state.key.quota, state.window_at(now));
+        let quota = state.key.quota;
+        let window = state.window_at(now);
         longest_closure(quota, state.mode_in(window))?;
+
         let before = first.minus(Duration::from_millis(1));
         let until = state.slices.latest_step_period(state.window_at(before), before).end();
         let is_recounted =
@@ -37,12 +43,13 @@ impl Deployments {
         if first <= window.start() || until <= now || is_recounted || self.can_take_over(fleet, key, now) {
             return None;
         }
+
         // Replicas also get quota from predecessors, through a handoff or the state file.
         let standing = self.quota_status(fleet, key, now);
-        let is_held = state
-            .open
-            .get(&window.number())
-            .is_some_and(|account| account.rights() > 0 || account.peers.values().any(|row| row.spendable > 0));
+        let account = state.open.get(&window.number());
+        let is_held =
+            account.is_some_and(|account| account.rights() > 0 || account.peers.values().any(|row| row.spendable > 0));
+
         (!is_held && standing.used == 0 && standing.spendable == 0).then(|| Closed {
             limit: self.limits[state.limit].name.clone(),
             quota,

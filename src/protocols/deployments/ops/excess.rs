@@ -51,8 +51,10 @@ fn largest_excess(quota: Quota, slices: &[(Window, u64)]) -> Option<Excess> {
         let refill = (u128::from(quota.amount()) * to.since(from).as_millis()).div_ceil(length.as_millis());
         u64::try_from(refill).unwrap_or(u64::MAX)
     };
+
     // The amount that is missing from a full bucket at the end of the previous slice.
-    let (mut missing, mut previous_end) = (0_u64, Timestamp::ZERO);
+    let mut missing = 0_u64;
+    let mut previous_end = Timestamp::ZERO;
     let excesses = slices.iter().enumerate().map(|(index, (slice, used))| {
         let amount = match quota.kind() {
             WindowKind::Bucket { burst } => {
@@ -62,13 +64,14 @@ fn largest_excess(quota: Quota, slices: &[(Window, u64)]) -> Option<Excess> {
                 missing.saturating_sub(burst.get())
             }
             WindowKind::Sliding { .. } => {
-                let within =
-                    slices[..=index].iter().rev().take_while(|(it, _)| slice.end().since(it.start()) <= length);
+                let latest_first = slices[..=index].iter().rev();
+                let within = latest_first.take_while(|(earlier, _)| slice.end().since(earlier.start()) <= length);
                 within.map(|(_, used)| *used).fold(0, u64::saturating_add).saturating_sub(quota.amount())
             }
             _ => used.saturating_sub(quota.amount()),
         };
         Excess { quota, amount, at: slice.start() }
     });
+
     excesses.filter(|excess| excess.amount > 0).min_by_key(|excess| std::cmp::Reverse(excess.amount))
 }

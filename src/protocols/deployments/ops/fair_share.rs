@@ -60,6 +60,7 @@ impl KeyState {
         let used = self.used_by_class(number);
         let Some(shared) = &mut self.class_windows else { return };
         let Some(class_shares) = shared.shares(number) else { return };
+
         let asked: Vec<u64> = self.ring.classes().map(|class| class_shares.asked(class, &used)).collect();
         let release_step = class_shares.release_step();
         shared.demand.record(&asked, release_step);
@@ -71,6 +72,7 @@ impl KeyState {
         if !self.class_shares(before).is_some_and(|previous| previous.has_backlog(now)) {
             return;
         }
+
         let used = self.used_by_class(before);
         if let Some((shares, previous)) = self.class_windows.as_mut().and_then(|all| all.with_previous(number)) {
             shares.continue_backlogs(previous);
@@ -85,14 +87,16 @@ impl KeyState {
     pub(crate) fn available_to(&self, class: ClassNo, number: u64, now: Timestamp) -> u64 {
         let left = self.balance(number).max(0) as u64;
         let Some(class_shares) = self.class_shares(number) else { return left };
+
         let used = self.used_by_class(number);
         let open = class_shares.open_to(class, left, &used, now);
         if !class_shares.has_guarantees() {
             return open;
         }
+
         let has_rights = self.open.get(&number).is_some_and(|account| account.mode.has_rights());
         let rights = if has_rights { self.owned(number).max(0) as u64 } else { left };
-        class_shares.within_floors(class, open, (left, rights), &used)
+        class_shares.within_floors(class, open, left, rights, &used)
     }
 
     /// Returns how much a class can expect to get of `amount`, quota that is about to become available. It is split by
@@ -127,6 +131,7 @@ impl Deployments {
         if !self.limits.keys[key].ring.has_classes() {
             return;
         }
+
         self.init_class_shares(fleet, key, number);
         let state = &self.limits.keys[key];
         state.ring.pay_debts(number);
@@ -137,14 +142,17 @@ impl Deployments {
             self.limits.keys[key].ring.gather(number, class, wanted, |_| 0);
             return;
         }
+
         let others = state.ring.classes().filter(|other| *other != class);
         let theirs: i64 = others.map(|other| state.ring.of(other).balance(number).max(0)).sum();
         self.sync_wallet(fleet, key, number, wanted.saturating_add(theirs as u64));
+
         let state = &self.limits.keys[key];
         if state.class_shares(number).is_some_and(|class_shares| class_shares.has_backlog(now)) {
             // A queue would spend refunds and new quota from its wallet before the next tick.
             self.fill_wallets(key, number, now);
         }
+
         let open = state.available_to(class, number, now);
         if open >= wanted {
             // Give this class more than it needs now, so that its next requests are admitted without the ledger's lock.
@@ -161,24 +169,31 @@ impl Deployments {
         if !self.limits.keys[key].ring.has_classes() {
             return;
         }
+
         let open = self.limits.keys[key].open.values().filter(|account| account.window.end() > now);
         let numbers: Vec<u64> = open.map(|account| account.window.number()).collect();
+
         let state = &self.limits.keys[key];
         let may_wait = |class| {
             self.has_long_queue(state.limit, class, now)
                 && self.queues.first_of(state.limit, class).is_some_and(|first| first.wait > SHORT_WAIT)
         };
-        let queued = state.ring.classes().map(|class| match may_wait(class) {
-            true => self.queues.expected_usage(state.limit, class).amount(state.key.quota.unit()),
-            false => 0,
+        let queued = state.ring.classes().map(|class| {
+            if may_wait(class) {
+                self.queues.expected_usage(state.limit, class).amount(state.key.quota.unit())
+            } else {
+                0
+            }
         });
         let queued: Vec<u64> = queued.collect();
+
         self.renew_shortages(key, now);
         for number in numbers {
             self.init_class_shares(fleet, key, number);
             let state = &mut self.limits.keys[key];
             state.ring.pay_debts(number);
             state.continue_backlogs(number, now);
+
             let used = state.used_by_class(number);
             let Some(class_shares) = state.class_windows.as_mut().and_then(|shared| shared.shares_mut(number)) else {
                 continue;
@@ -186,6 +201,7 @@ impl Deployments {
             class_shares.set_queued(&queued);
             class_shares.age(&used, now);
             state.record_demand(number);
+
             self.fill_wallets(key, number, now);
             let window = self.limits.keys[key].open[&number].window;
             self.update_window_bits(fleet, key, window);
@@ -198,6 +214,7 @@ impl Deployments {
         let Some(class_shares) = state.class_shares(number) else { return };
         let used = state.used_by_class(number);
         let neediest = class_shares.neediest(&used, now);
+
         for class in state.ring.classes() {
             let wanted = if neediest == Some(class) { u64::MAX } else { class_shares.reserved(class, &used) };
             self.gather(key, number, class, wanted);
@@ -211,6 +228,7 @@ impl Deployments {
         if state.slices.lifetime <= 1 {
             return;
         }
+
         for (_, first) in self.queues.firsts(state.limit) {
             let claimed = state.claimed(&first.claim);
             let number = state.window_at(now).number();
@@ -231,7 +249,9 @@ impl Deployments {
         }
         // If a window has ended since the last call, its demand determines the class shares of the next one.
         let numbers: Vec<u64> = state.open.values().map(|account| account.window.number()).collect();
-        numbers.into_iter().for_each(|number| state.record_demand(number));
+        for number in numbers {
+            state.record_demand(number);
+        }
         self.rebalance_classes(fleet, key, now);
     }
 
@@ -247,6 +267,7 @@ impl Deployments {
         if self.limits[limit].classes.len() == 0 {
             return;
         }
+
         // A class for which peers have plenty of quota is not short of it, and must not hold up the other classes.
         let lacks_quota = |key: KeyNo| {
             let unit = self.limits.keys[key].key.quota.unit();
@@ -254,6 +275,7 @@ impl Deployments {
             self.obtainable(fleet, key, request.class, now) / SCARCE_REQUESTS < wanted
         };
         let is_short = is_rejected || self.limits.in_force(limit, now).any(lacks_quota);
+
         for key in self.limits[limit].keys.clone() {
             self.limits.keys[key].record_unmet_request(request.class, &request.claim, is_rejected, is_short, now);
         }
@@ -271,15 +293,19 @@ impl Deployments {
         let Some((key, window)) = self.limits.find(&shares.key, shares.window) else { return };
         let Some(actor) = self.actor(fleet, from) else { return };
         self.init_class_shares(fleet, key, window.number());
+
         let classes = &self.limits[self.limits.keys[key].limit].classes;
         let known = shares.classes.iter().filter_map(|share| Some((classes.number_of(share.class)?, *share)));
         let known: Vec<(ClassNo, ClassShare)> = known.collect();
         let Some(class_shares) = self.limits.keys[key].class_shares_mut(window.number()) else { return };
+
         let mut report = PeerReport { version: shares.version, at: now, ..PeerReport::default() };
         for (class, share) in known {
             let (asked, has_queue) = compat::decode_demand(share.asked);
             // Clamp the peer's values to the largest possible quota, so that sums over all peers cannot overflow.
-            let [used, asked, can] = [share.used, asked, share.can].map(|report| report.min(Quota::MAX_AMOUNT));
+            let used = share.used.min(Quota::MAX_AMOUNT);
+            let asked = asked.min(Quota::MAX_AMOUNT);
+            let can = share.can.min(Quota::MAX_AMOUNT);
             report.uses.insert(class, ClassUsage { used, asked, can, is_short: share.is_short, has_queue });
             if shares.share.is_some() {
                 let max = Quota::MAX_AMOUNT as i64;
@@ -287,6 +313,7 @@ impl Deployments {
             }
         }
         report.handed.share = shares.share.unwrap_or(0).min(Quota::MAX_AMOUNT);
+
         class_shares.receive(actor, report);
     }
 
@@ -303,6 +330,7 @@ impl Deployments {
         let state = &self.limits.keys[key];
         let Some(account) = state.open.get(&window.number()) else { return false };
         let Some(class_shares) = state.class_shares(window.number()) else { return false };
+
         let used = state.used_by_class(window.number());
         let uses = state.ring.classes().map(|class| {
             let can = state.available_to(class, window.number(), now);
@@ -310,6 +338,7 @@ impl Deployments {
         });
         let uses: Vec<ClassUsage> = uses.collect();
         let handed = to.map(|(actor, _)| class_shares.handed_to(actor));
+
         let classes = &self.limits[state.limit].classes;
         // Each class has two entries, and the one at the odd index is for its heavy hitters (its busiest callers). That
         // entry is normally sent only if it has demand. But it also stores the unused part of the class's guaranteed
@@ -327,6 +356,7 @@ impl Deployments {
             let asked = compat::encode_demand(asked, has_queue);
             Some(ClassShare { class: classes.id_of(class)?, used, asked, can, is_short, taken })
         });
+
         let shares = Shares {
             key: account.key,
             window: window.id(),
@@ -334,6 +364,7 @@ impl Deployments {
             classes: shares.collect(),
             share: handed.map(|handed| handed.share),
         };
+
         let class_shares = self.limits.keys[key].class_shares_mut(window.number());
         let is_due = to.is_some() || class_shares.is_some_and(|class_shares| class_shares.is_due(uses));
         if is_due {
@@ -351,6 +382,7 @@ impl Deployments {
     pub(crate) fn classes(&self, fleet: &Fleet, limit: &str, now: Timestamp) -> Vec<ClassStatus> {
         let now = fleet.time.now.max(now);
         let Some(number) = self.limits.number_of(LimitId::of(limit)) else { return Vec::new() };
+
         let classes = &self.limits[number].classes;
         let status = classes.configured().map(|(class, name, weight)| ClassStatus {
             name: name.to_string(),
@@ -383,7 +415,11 @@ impl Deployments {
     pub(crate) fn init_class_shares(&mut self, fleet: &Fleet, key: KeyNo, number: u64) {
         let state = &self.limits.keys[key];
         let classes = &self.limits[state.limit].classes;
-        let Some(account) = state.open.get(&number).filter(|_| classes.len() > 0) else { return };
+        let Some(account) = state.open.get(&number) else { return };
+        if classes.len() == 0 {
+            return;
+        }
+
         let slices = account.key.quota.slices();
         let latest = account.released_steps().saturating_sub(1);
         let release_step = slices.step_period(account.window, latest);
@@ -391,23 +427,28 @@ impl Deployments {
         if shared.shares(number).is_some_and(|class_shares| class_shares.release_step() == release_step) {
             return;
         }
-        if self.limits[state.limit].keys.first() == Some(&key) {
-            // Finish counting each class's busiest callers (heavy hitters) for the previous window. All quotas of a
-            // limit share that count, so do this only for the first quota.
-            if let Some(before) = number.checked_sub(1).and_then(|before| Some((before, shared.shares(before)?))) {
-                let used = state.used_by_class(before.0);
-                for (class, ..) in classes.configured() {
-                    let both = [class, class.heavy()];
-                    let served = both.map(|class| before.1.used(class, &used)).into_iter().fold(0, u64::saturating_add);
-                    let asked = both.map(|class| before.1.asked(class, &used)).into_iter().fold(0, u64::saturating_add);
-                    classes.heavy_hitters(class).inspect(|heavy_hitters| heavy_hitters.end_window(served, asked));
+
+        // Finish counting each class's busiest callers (heavy hitters) for the previous window. All quotas of a
+        // limit share that count, so do this only for the first quota.
+        if self.limits[state.limit].keys.first() == Some(&key)
+            && let Some(before) = number.checked_sub(1)
+            && let Some(previous) = shared.shares(before)
+        {
+            let used = state.used_by_class(before);
+            for (class, ..) in classes.configured() {
+                let served = previous.used(class, &used).saturating_add(previous.used(class.heavy(), &used));
+                let asked = previous.asked(class, &used).saturating_add(previous.asked(class.heavy(), &used));
+                if let Some(heavy_hitters) = classes.heavy_hitters(class) {
+                    heavy_hitters.end_window(served, asked);
                 }
             }
         }
+
         let terms = shared.demand.terms(classes.weights());
         let amount = slices.step_amount(latest);
         let now = fleet.time.now;
         let amount = self.scale_to_provider(key, account.key.quota, amount, release_step.start(), now);
+
         let common = self.ceiling(fleet, key, account.window, fleet.time.now);
         let share = match (account.released_steps(), common) {
             (_, Some(ceiling)) => ceiling,
@@ -416,16 +457,21 @@ impl Deployments {
             // For a window resumed after a restart, the original share is unknown, so use the quota that was restored.
             _ => shared.share(number).unwrap_or(account.rights().max(0) as u64),
         };
+
         let used = state.used_by_class(number);
         let class_shares = ClassShares::begin(release_step, amount, share, &terms, &used);
         let mut class_shares = if common.is_some() { class_shares.in_common() } else { class_shares };
         class_shares.set_guarantees(&classes.guarantees());
+
         let state = &mut self.limits.keys[key];
         if let Some(shared) = &mut state.class_windows {
             shared.set_shares(number, class_shares, &used);
         }
+
         state.continue_backlogs(number, now);
-        if let Some(class_shares) = state.class_shares_mut(number).filter(|it| it.has_backlog(now)) {
+        if let Some(class_shares) = state.class_shares_mut(number)
+            && class_shares.has_backlog(now)
+        {
             // A queue would take everything before the first tick.
             class_shares.age(&used, now);
         }
@@ -450,8 +496,9 @@ impl Deployments {
         let state = &self.limits.keys[key];
         let class_shares = state.class_shares(number);
         let used = state.used_by_class(number);
-        state.ring.gather(number, to, wanted, |other| {
-            class_shares.filter(|_| other != on_behalf_of).map_or(0, |class_shares| class_shares.reserved(other, &used))
+        state.ring.gather(number, to, wanted, |other| match class_shares {
+            Some(class_shares) if other != on_behalf_of => class_shares.reserved(other, &used),
+            _ => 0,
         });
     }
 }

@@ -29,7 +29,7 @@ impl Deployments {
             && request.wait > MAX_TRANSFER_WAIT
             && self.limits.in_force(limit, now).all(|key| {
                 let unit = self.limits.keys[key].key.quota.unit();
-                let ahead = self.queues.ahead_of(limit, request, fleet.time.clock, |it| it.claim).amount(unit);
+                let ahead = self.queues.ahead_of(limit, request, fleet.time.clock, |queued| queued.claim).amount(unit);
                 let wanted = ahead.saturating_add(request.claim.amount(unit));
                 let supply = self.expected_supply(fleet, key, request, ahead, back.map(|back| back.amount(unit)), now);
                 // Peers serve the fleet's oldest request first, so the head of a queue can count on their quota too.
@@ -43,6 +43,7 @@ impl Deployments {
         if request.wait <= MAX_TRANSFER_WAIT || matches!(request.policy, WaitPolicy::Only { .. }) {
             return request.wait;
         }
+
         let peers = self.reachable(fleet, now);
         let slowest = peers.iter().filter_map(|(_, id)| fleet.peers.get(*id)).map(|peer| peer.rtt_ms).max();
         let least = Duration::from_millis(4 * slowest.unwrap_or(0)).clamp(MIN_TRANSFER_WAIT, MAX_TRANSFER_WAIT);
@@ -61,10 +62,12 @@ impl Deployments {
         let state = &self.limits.keys[key];
         // Just after a token bucket's slice starts, peers may hold more than they have reported.
         let unreported_for = state.window_at(now).start().plus(self.carry_over_delay(fleet, key)).since(now);
-        let total = match unreported_for.is_zero() {
-            true => self.obtainable(fleet, key, request.class, now),
-            false => state.slices.max_spendable(),
+        let total = if unreported_for.is_zero() {
+            self.obtainable(fleet, key, request.class, now)
+        } else {
+            state.slices.max_spendable()
         };
+
         let share = total / (self.reachable(fleet, now).len() as u64 + 1);
         let amount = state.claimed(&request.claim);
         (share < amount && amount <= total)
@@ -87,9 +90,11 @@ impl Deployments {
         let window = state.window_at(now);
         let balance = state.available_to(request.class, window.number(), now);
         let wait = self.useful_wait(key, request, now);
-        let coming = match now.plus(wait) <= window.end() {
-            true => self.expected_refunds(fleet, key, request.wait, ahead, known, now),
-            false => self.allocated_within(fleet, key, &request.claim, wait, now),
+
+        let coming = if now.plus(wait) <= window.end() {
+            self.expected_refunds(fleet, key, request.wait, ahead, known, now)
+        } else {
+            self.allocated_within(fleet, key, &request.claim, wait, now)
         };
         let coming = coming.saturating_add(self.expected_from_margin(fleet, key, now));
         balance.saturating_add(state.part_of_free(request.class, coming, now))
@@ -107,11 +112,14 @@ impl Deployments {
         if !self.is_large(fleet, key, &request.claim) {
             return 0;
         }
-        let (state, peers) = (&self.limits.keys[key], self.reachable(fleet, now));
+
+        let state = &self.limits.keys[key];
+        let peers = self.reachable(fleet, now);
         let balance = self.reachable_rights(fleet, key, state.window_at(now), Some(request.class), &peers);
         let share = self.allocated_within(fleet, key, &request.claim, self.useful_wait(key, request, now), now);
         let shares = share.saturating_mul(peers.len() as u64);
         let coming = shares.saturating_add(self.refunds_of_peers(key, request.wait, now));
+
         balance.saturating_add(state.part_of_free(request.class, coming, now))
     }
 
@@ -123,11 +131,17 @@ impl Deployments {
         if now.since(self.limits[state.limit].peers_busy) > wait {
             return 0;
         }
+
         let current = state.window_at(now).number();
         let refundable = state.open.range((current + 1).saturating_sub(state.slices.lifetime)..=current);
         let rows = refundable.iter().flat_map(|account| account.peers.values()).filter(|row| row.may_refund());
-        let (reserved, refunded) =
-            rows.fold((0.0, 0.0), |sum, row| (sum.0 + row.reserved as f64, sum.1 + row.refunded as f64));
+        let mut reserved = 0.0;
+        let mut refunded = 0.0;
+        for row in rows {
+            reserved += row.reserved as f64;
+            refunded += row.refunded as f64;
+        }
+
         (reserved * state.refund_ratio() - refunded) as u64
     }
 
@@ -136,7 +150,8 @@ impl Deployments {
     pub(crate) fn useful_wait(&self, key: KeyNo, request: &AdmissionRequest, now: Timestamp) -> Duration {
         let state = &self.limits.keys[key];
         let last = state.window_at(now.plus(request.wait.min(WindowLength::DAY.duration())));
-        let (until_last, guard) = (last.start().since(now), Duration::from_millis(request.edge.early_ms));
+        let until_last = last.start().since(now);
+        let guard = Duration::from_millis(request.edge.early_ms);
         if state.slices.guarded && request.wait < until_last + guard { until_last } else { request.wait }
     }
 
@@ -149,10 +164,12 @@ impl Deployments {
         wait: Duration,
         now: Timestamp,
     ) -> u64 {
-        let (state, end) = (&self.limits.keys[key], now.plus(wait));
+        let state = &self.limits.keys[key];
+        let end = now.plus(wait);
         if end <= state.window_at(now).end() {
             return 0;
         }
+
         let next = state.window_after(now);
         let length = state.slices.length();
         let starts = 1 + end.since(next.start()).as_millis() / length.as_millis().max(1);
@@ -203,18 +220,23 @@ impl Deployments {
         if state.key.quota.unit() == Unit::Requests {
             return 0;
         }
+
         let current = state.window_at(now);
         let Some(account) = state.open.get(&current.number()) else { return 0 };
         let usage = account.usage(&state.ring);
+
         let before =
             state.open.values().filter(|account| account.window.number() < current.number() && !account.is_late);
-        let (mut reserved, mut refunded, mut length) = (0_u128, 0_u128, Duration::ZERO);
+        let mut reserved = 0_u128;
+        let mut refunded = 0_u128;
+        let mut length = Duration::ZERO;
         for account in before {
             let usage = account.usage(&state.ring);
             reserved += u128::from(usage.reserved);
             refunded += u128::from(usage.refunded);
             length += account.window.length();
         }
+
         let begun = state.used_from.max(current.start());
         if reserved == 0 && now.since(begun) <= wait {
             let net_transferred = self.net_transferred(fleet, key, wait, now);
@@ -226,15 +248,20 @@ impl Deployments {
             // that those will make in turn.
             return (first + back(first.min(ahead.into()))) as u64;
         }
-        let part = match (reserved, usage.refunded) {
+
+        let (numerator, denominator) = match (reserved, usage.refunded) {
             (0, 0) => return 0,
             (0, _) => FIRST_REFUND_RATIO,
             _ => (refunded, reserved),
         };
-        let out = (u128::from(usage.reserved) * part.0 / part.1).saturating_sub(u128::from(usage.refunded));
+        let all_refunds = u128::from(usage.reserved) * numerator / denominator;
+        let outstanding = all_refunds.saturating_sub(u128::from(usage.refunded));
+
+        // Refunds are expected at the slower of this window's rate and that of the earlier windows.
         let rates = [(u128::from(usage.refunded), now.since(begun)), (refunded, length)];
         let rates = rates.into_iter().filter(|(amount, _)| *amount > 0);
         let soon = rates.map(|(amount, within)| amount * wait.as_millis() / within.as_millis().max(1)).min();
-        (out.min(soon.unwrap_or(out)) as u64).min(known.unwrap_or(u64::MAX))
+
+        (outstanding.min(soon.unwrap_or(outstanding)) as u64).min(known.unwrap_or(u64::MAX))
     }
 }

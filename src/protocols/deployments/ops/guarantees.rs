@@ -22,10 +22,13 @@ impl KeyState {
         if self.carry.is_none() || !self.has_guarantees(current) {
             return;
         }
+
         let mut earlier: Option<(u64, Vec<u64>)> = None;
         for number in self.open.keys().filter(|number| *number <= current).collect::<Vec<_>>() {
             let shares = |from: u64| self.carry.as_ref().map_or(0, |carry| carry.shares_alive(from, number));
-            let (alive, between) = (shares(0), shares(earlier.as_ref().map_or(0, |(number, _)| number + 1)));
+            let alive = shares(0);
+            let between = shares(earlier.as_ref().map_or(0, |(number, _)| number + 1));
+
             let used = self.used_by_class(number);
             let Some(class_shares) = self.class_shares_mut(number) else { continue };
             match &earlier {
@@ -46,11 +49,13 @@ impl Deployments {
         if guarantees.is_empty() && !self.limits[limit].classes.has_guarantees() {
             return;
         }
+
         self.limits[limit].classes.guarantee(guarantees);
         let guarantees = self.limits[limit].classes.guarantees();
         for key in self.limits[limit].tracked.clone() {
             self.limits.keys[key].set_guarantees(&guarantees);
         }
+
         self.update_queued_bits(fleet, limit);
     }
 
@@ -58,6 +63,7 @@ impl Deployments {
     pub(crate) fn guaranteed(&self, fleet: &Fleet, limit: &str, class: &str, now: Timestamp) -> Vec<u64> {
         let now = fleet.time.now.max(now);
         let Some(limit) = self.limits.number_of(LimitId::of(limit)) else { return Vec::new() };
+
         let millionths = u128::from(self.limits[limit].classes.guarantee_of(class));
         let amounts = self.limits.in_force(limit, now).map(|key| {
             let state = &self.limits.keys[key];
@@ -71,7 +77,12 @@ impl Deployments {
     pub(crate) fn restore_floors(&mut self, key: KeyNo, number: u64) {
         let total: u64 = self.limits[self.limits.keys[key].limit].classes.guarantees().iter().step_by(2).sum();
         let KeyState { open, class_windows: shared, .. } = &mut self.limits.keys[key];
-        let (Some(account), Some(shared), 1..) = (open.get(&number), shared, total) else { return };
+        let Some(account) = open.get(&number) else { return };
+        let Some(shared) = shared else { return };
+        if total == 0 {
+            return;
+        }
+
         let replicas =
             self.checkpoint.as_ref().and_then(|checkpoint| checkpoint.replicas_at(account.window.start())).unwrap_or(1);
         let share = account.key.quota.slices().released(account.released_steps()).div_ceil(replicas.max(1));

@@ -41,6 +41,7 @@ impl Deployments {
             let in_rows = rows.map(|row| row.reserved.saturating_sub(row.refunded)).fold(0, u64::saturating_add);
             own.saturating_add(in_history.max(in_rows))
         };
+
         let mut known = KnownUsage { used: used_by_newer(Timestamp::ZERO), is_incomplete: false };
         for total in history.totals(named) {
             if total == Total::UNRECORDED {
@@ -90,12 +91,13 @@ impl Deployments {
         }
 
         let name_of = |state: &KeyState| WindowKey::of(&state.key, state.window_at(now));
-        let in_force = self.limits.in_force(state.limit, now).map(|it| name_of(&self.limits.keys[it]).shape);
+        let in_force = self.limits.in_force(state.limit, now).map(|key| name_of(&self.limits.keys[key]).shape);
         let shapes: BTreeSet<u64> = in_force.chain([name_of(state).shape]).collect();
         let latest_end = now.plus(state.slices.length() * 2 * state.slices.lifetime as u32);
 
         let windows = self.recount.history.windows_of_unit(name_of(state)).into_iter();
-        let replaced = windows.filter(|it| !shapes.contains(&it.shape) && now < it.end && it.end <= latest_end);
+        let replaced =
+            windows.filter(|window| !shapes.contains(&window.shape) && now < window.end && window.end <= latest_end);
         replaced.map(|window| self.recount.history.usage(window)).fold(0, u64::saturating_add)
     }
 
@@ -114,12 +116,13 @@ impl Deployments {
         if !is_long(state.key.quota) || is_recounted(state.key.quota) {
             return;
         }
+
         let has_row = |peer: &CountedPeer| {
             state.open.values().any(|account| peer.index.is_some_and(|index| account.peers.contains_key(&index)))
         };
         let mut older = pods.peers.iter().filter(|peer| peer.is_older && peer.is_reachable);
         if older.any(|peer| self.lacks_takeover(peer) && has_row(peer)) {
-            for slice in state.unexpired_slices(now).filter(|it| it.start() < fleet.roster.me().started()) {
+            for slice in state.unexpired_slices(now).filter(|slice| slice.start() < fleet.roster.me().started()) {
                 self.recount.history.record_total(WindowKey::of(&state.key, slice), Total::UNRECORDED, now);
             }
         }
@@ -146,7 +149,9 @@ impl Deployments {
         for slice in self.limits.keys[key].unexpired_slices(now) {
             let known = self.known_usage(fleet, key, slice);
             let total = if known.is_incomplete { Total::UNRECORDED } else { Total::new(known.used, newest) };
-            if self.checkpoint.as_mut().is_some_and(|it| !it.store_usage(&quota, slice, total, now)) {
+            if let Some(checkpoint) = &mut self.checkpoint
+                && !checkpoint.store_usage(&quota, slice, total, now)
+            {
                 return self.stop_persisting(fleet);
             }
         }
@@ -154,7 +159,7 @@ impl Deployments {
 
     /// Notes in the state file that it has all usage, once the long windows of an earlier release have been marked in it.
     pub(super) fn confirm_stored_usage(&mut self, fleet: &mut Fleet) {
-        if self.checkpoint.as_ref().is_none_or(|it| it.has_all_usage()) {
+        if self.checkpoint.as_ref().is_none_or(|checkpoint| checkpoint.has_all_usage()) {
             return;
         }
 
@@ -162,16 +167,20 @@ impl Deployments {
         for key in Vec::from_iter(self.limits.numbers().flat_map(|limit| self.limits.in_force(limit, now))) {
             self.store_usage(fleet, key, now);
         }
-        if self.checkpoint.as_mut().is_some_and(|it| !it.set_has_all_usage()) {
+        if let Some(checkpoint) = &mut self.checkpoint
+            && !checkpoint.set_has_all_usage()
+        {
             self.stop_persisting(fleet);
         }
     }
 
     /// Stores a limit's usage after a request, if no peer would hear of it before a crash.
     pub(super) fn store_unshared_usage(&mut self, fleet: &mut Fleet, limit: LimitNo, now: Timestamp) {
-        if !self.checkpoint.as_ref().is_some_and(|it| !fleet.attached || it.expects_sudden_exit) {
+        let Some(checkpoint) = &self.checkpoint else { return };
+        if fleet.attached && !checkpoint.expects_sudden_exit {
             return;
         }
+
         for position in 0..self.limits[limit].keys.len() {
             self.store_usage(fleet, self.limits[limit].keys[position], now);
         }

@@ -25,15 +25,20 @@ impl Deployments {
         now: Timestamp,
     ) {
         let state = &self.limits.keys[key];
-        let Some(account) = state.carry.as_ref().and_then(|_| state.open.get(&slice.number())) else { return };
+        if state.carry.is_none() {
+            return;
+        }
+        let Some(account) = state.open.get(&slice.number()) else { return };
+
         let previous = account.peers.get(&actor);
         // A peer carries nothing into a slice that it opens early or late, so its first row lacks its savings.
         let is_outside = now < slice.start() || (slice.end() <= now && !fleet.roster.is_too_early(slice));
         let lacks_savings = is_outside && row.version <= 1 && row.reserved == 0 && row.given.is_empty();
-        if lacks_savings || previous.is_some_and(|it| u64::from(it.version) >= row.version) {
+        if lacks_savings || previous.is_some_and(|previous| u64::from(previous.version) >= row.version) {
             return;
         }
-        let change = previous.map_or(0, |it| row.spendable.saturating_sub(it.spendable));
+
+        let change = previous.map_or(0, |previous| row.spendable.saturating_sub(previous.spendable));
         let reported = Balance { slice, unspent: row.spendable, refunded: 0 };
         self.balances.record(Shape::of(&state.key), row.replica, reported, change, now);
     }
@@ -44,7 +49,9 @@ impl Deployments {
         let standing = self.quota_status(fleet, key, now);
         let state = &self.limits.keys[key];
         let Some(carry) = &state.carry else { return standing };
-        let (current, slices) = (state.window_at(standing.window_start), standing.quota.slices());
+        let current = state.window_at(standing.window_start);
+        let slices = standing.quota.slices();
+
         let (own, spendable) = match state.open.get(&current.number()) {
             Some(account) => {
                 // The next tick or request carries this over.
@@ -56,8 +63,9 @@ impl Deployments {
                 (share as i64 + carried, standing.spendable)
             }
         };
-        let stored = self.checkpoint.as_ref().map_or(0, |it| it.savings_of(&state.key, now));
-        let (own, spendable) = (own + stored as i64, spendable + stored);
+        let stored = self.checkpoint.as_ref().map_or(0, |checkpoint| checkpoint.savings_of(&state.key, now));
+        let own = own + stored as i64;
+        let spendable = spendable + stored;
 
         // What this replica has borrowed and not spent goes back to its peers when the slice ends.
         let borrowed = state
@@ -65,17 +73,23 @@ impl Deployments {
             .get(&current.number())
             .map_or(0, |account| account.returnable(carry.reachable_peers, &state.ring));
         let returned = (borrowed / fleet.roster.peers().count().max(1) as u64) as i64;
+
         let mut refills = Refills { deployments: self, fleet, key, current, now, shares: BTreeMap::new() };
-        let (mut level, mut lowest, mut unreachable) = (own, own, 0);
+        let mut level = own;
+        let mut lowest = own;
+        let mut unreachable = 0;
         for (id, _, gone) in fleet.roster.everybody() {
             if fleet.is_reachable(id, now) && self.has_same_slices(key, id) {
                 let balance = refills.balance_of(id);
                 level += balance;
-                lowest = if gone.is_none() { lowest.min(balance + returned) } else { lowest };
+                if gone.is_none() {
+                    lowest = lowest.min(balance + returned);
+                }
             } else if gone.is_none() {
                 unreachable += refills.balance_of(id).max(0) as u64;
             }
         }
+
         let limit = standing.limit;
         let capacity = self.scale_to_provider(key, standing.quota, limit, current.start(), now);
         let unanswered = fleet.roster.sharing_addresses_in(current.start());
@@ -84,6 +98,7 @@ impl Deployments {
             Some(_) => unreachable + capacity * unanswered / members + limit.saturating_sub(capacity),
             None => limit,
         };
+
         let available = (level.max(0) as u64).min(limit);
         let margin_unreachable = withheld.min(limit - available);
         let used = limit - available - margin_unreachable;
@@ -92,6 +107,7 @@ impl Deployments {
         let missing = capacity.saturating_add_signed(lowest.saturating_mul(-(members as i64))).max(used);
         let refills_needed = if used == 0 { 0 } else { missing.div_ceil((capacity / slices.lifetime).max(1)) };
         let full_at = current.start().plus(slices.length() * refills_needed.min(u16::MAX.into()) as u32);
+
         Standing {
             used,
             margin_reachable: available.saturating_sub(own.max(0) as u64),
@@ -106,8 +122,9 @@ impl Deployments {
     /// Returns whether a peer's configuration lets it lend from this bucket.
     fn has_same_slices(&self, key: KeyNo, peer: ReplicaId) -> bool {
         let state = &self.limits.keys[key];
-        let other = self.limits[state.limit].mismatches.get(&(peer, state.key.quota.unit())).and_then(|it| it.quota);
-        other.is_none_or(|quota| Shape::of(&Key { quota, ..state.key }) == Shape::of(&state.key))
+        let mismatch = self.limits[state.limit].mismatches.get(&(peer, state.key.quota.unit()));
+        let their_quota = mismatch.and_then(|mismatch| mismatch.quota);
+        their_quota.is_none_or(|quota| Shape::of(&Key { quota, ..state.key }) == Shape::of(&state.key))
     }
 }
 
@@ -135,10 +152,12 @@ impl Refills<'_> {
         let unexpired_in = |slice: u64| (slice + 1).saturating_sub(state.slices.lifetime)..=slice;
         let share = |refill: &Refill| refill.shares.get(&peer).copied().unwrap_or(0);
         let current = self.current.number();
+
         let reported = self.deployments.balances.get(Shape::of(&state.key), peer);
-        let Some(reported) = reported.filter(|it| it.slice.number() + state.slices.lifetime > current) else {
+        let Some(reported) = reported.filter(|balance| balance.slice.number() + state.slices.lifetime > current) else {
             return self.sum(unexpired_in(current), share);
         };
+
         // A faulty peer may report any number.
         let most = Quota::MAX_AMOUNT as i64;
         let balance = reported.unspent.saturating_add(reported.refunded).clamp(-most, most);
@@ -146,6 +165,7 @@ impl Refills<'_> {
         if slice >= current {
             return balance;
         }
+
         let inherited = (balance - self.sum(unexpired_in(slice), share)).max(0);
         let inherited = inherited.min(self.sum(unexpired_in(current), |refill| refill.inheritable));
         (balance + self.sum(slice + 1..=current, share)).min(self.sum(unexpired_in(current), share) + inherited)
@@ -163,10 +183,13 @@ impl Refills<'_> {
             if slice.start() < state.ring.from() {
                 return Refill::default();
             }
+
             // A replica takes its share of an unused slice late, under the amount that is in force then.
-            let version = state.open.get(&number).map_or_else(|| state.version_at(current.start()), |it| it.key);
+            let version =
+                state.open.get(&number).map_or_else(|| state.version_at(current.start()), |account| account.key);
             let amount = version.quota.slices().amount;
             let amount = deployments.scale_to_provider(key, version.quota, amount, current.start(), now);
+
             let shares = fleet.roster.estimate_shares(&version, slice, amount);
             let present = shares.iter().filter(|(id, _)| !fleet.roster.is_gone(**id)).map(|(_, share)| share);
             Refill { inheritable: amount.saturating_sub(present.sum()), shares }

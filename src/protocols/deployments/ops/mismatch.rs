@@ -29,12 +29,14 @@ impl Deployments {
         if from == fleet.roster.me() || before == Some(&theirs) {
             return;
         }
+
         let added = theirs.quotas.iter().filter(|key| before.is_none_or(|before| !before.quotas.contains(key)));
         let added: Vec<Key> = added.copied().collect();
         for (limit, theirs) in self.limits.differing(&added) {
             let limit = Arc::clone(&self.limits[limit].name);
             fleet.notes.add(Note::Mismatch { limit, peer: from, theirs });
         }
+
         // Keep the summaries of peers that are not on the roster yet, since they may still join, unless too many are
         // stored already.
         let is_full = self.configured.is_full();
@@ -57,15 +59,16 @@ impl Deployments {
                 found.entry(limit).or_default().extend(peers.map(|peer| Mismatch { peer, theirs }));
             }
         }
+
         for (number, limit) in self.limits.iter().filter(|(_, limit)| !limit.mismatches.is_empty()) {
             let id = LimitId::of(&limit.name);
-            let seen = limit
-                .mismatches
-                .iter()
-                .filter(|((peer, _), _)| self.is_alive(fleet, *peer, now) && !self.configured.covers(*peer, id));
+            let is_known_from_rows =
+                |peer: ReplicaId| self.is_alive(fleet, peer, now) && !self.configured.covers(peer, id);
+            let seen = limit.mismatches.iter().filter(|((peer, _), _)| is_known_from_rows(*peer));
             let seen = seen.filter_map(|((peer, _), other)| Some(Mismatch { peer: *peer, theirs: other.quota? }));
             found.entry(number).or_default().extend(seen);
         }
+
         found
     }
 
@@ -74,11 +77,14 @@ impl Deployments {
     pub(crate) fn record_mismatch(&mut self, fleet: &mut Fleet, row: &Row, now: Timestamp) {
         let quota = row.key.quota;
         let since = row.window.start();
-        let is_over = quota.grid().window_at(since).end() <= now;
-        let Some(number) = self.limits.number_of(row.key.limit).filter(|_| !is_over) else { return };
+        if quota.grid().window_at(since).end() <= now {
+            return;
+        }
+        let Some(number) = self.limits.number_of(row.key.limit) else { return };
         if !self.limits[number].configured || fleet.roster.is_gone(row.replica) {
             return;
         }
+
         let limit = &mut self.limits[number];
         let known = limit.mismatches.get(&(row.replica, quota.unit()));
         if known.is_some_and(|known| known.since > since) {
@@ -90,6 +96,7 @@ impl Deployments {
         if limit.mismatches.len() >= MAX_MEMBERS {
             return;
         }
+
         let other = PeerQuota { since, quota: Some(quota) };
         let known = limit.mismatches.insert((row.replica, quota.unit()), other);
         // Avoid logging twice. A mismatch is normally logged when the peer's configuration summary arrives, so log here

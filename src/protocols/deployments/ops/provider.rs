@@ -31,9 +31,14 @@ impl Deployments {
     /// Records the limits that an upstream reported for a request sent at `snapshot`. An empty `reported` means that it
     /// rejected the request without giving figures.
     pub(crate) fn learn(&mut self, limit: LimitNo, snapshot: UsageSnapshot, reported: &[ProviderLimit]) {
-        reported.iter().for_each(|reported| self.limits[limit].upstream.learn(snapshot, *reported));
-        let first = self.limits.in_force(limit, snapshot.at).next().filter(|_| reported.is_empty());
-        if let Some(key) = first {
+        for provider_limit in reported {
+            self.limits[limit].upstream.learn(snapshot, *provider_limit);
+        }
+
+        let first = self.limits.in_force(limit, snapshot.at).next();
+        if reported.is_empty()
+            && let Some(key) = first
+        {
             let quota = self.limits.keys[key].key.quota;
             self.limits[limit].upstream.record_rejection(quota, snapshot);
         }
@@ -54,6 +59,7 @@ impl Deployments {
         if learned.at > now.plus(EPSILON * 2) || now.since(learned.at) >= ESTIMATE_TTL {
             return;
         }
+
         let max = Quota::MAX_AMOUNT;
         let Learned { limit, others, seen, at } = learned;
         let seen = seen.map(|(used, left)| (used.min(max), left.min(max)));

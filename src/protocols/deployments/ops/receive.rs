@@ -15,6 +15,7 @@ impl Deployments {
         if row.replica == fleet.roster.me() {
             return;
         }
+
         self.record_history(fleet, row, now);
         let Some((key, window)) = self.limits.find_or_hold(&row.key, row.window, now) else {
             fleet.notes.ignored.unknown_key += 1;
@@ -25,6 +26,7 @@ impl Deployments {
             fleet.notes.ignored.future_window += 1;
             return;
         }
+
         let Some(actor) = self.actor(fleet, row.replica) else { return };
         let mut given = Vec::with_capacity(row.given.len());
         for (to, total) in &row.given {
@@ -32,6 +34,7 @@ impl Deployments {
                 given.push((to, *total));
             }
         }
+
         if self.open(fleet, key, window, now).is_none() {
             if window.start() > now {
                 fleet.notes.ignored.future_window += 1;
@@ -40,22 +43,24 @@ impl Deployments {
             }
             return;
         }
+
         self.record_balance(fleet, key, window, actor, row, now);
         let state = &mut self.limits.keys[key];
         let account = state.open.get_mut(&window.number()).expect("opened above");
-        let Merged { credit, rejected: refused, changed: news, is_busy } =
-            account.merge(actor, row, &given, &state.ring);
+        let Merged { credit, rejected, changed, is_busy } = account.merge(actor, row, &given, &state.ring);
         if from == row.replica
             && let Some(exchange) = account.requests.get_mut(&actor)
         {
             exchange.close(); // Any usage report from the peer counts as its reply to our request for quota.
         }
-        fleet.notes.ignored.impossible_gift += u64::from(refused > 0);
+        fleet.notes.ignored.impossible_gift += u64::from(rejected > 0);
+
         let peer = account.peers.get_mut(&actor).expect("merged above");
-        if news {
+        if changed {
             peer.changed = self.cursors.changes.record(RowId { key, window: window.number(), actor });
             fleet.roster.record_activity(row.replica, now);
         }
+
         let limit = state.limit;
         // A recount applies a new amount on one replica after the other. Their configurations show any real difference.
         let is_same = account.key == row.key || account.recounted_steps > 0;
@@ -67,17 +72,20 @@ impl Deployments {
         } else {
             self.record_mismatch(fleet, row, now); // Only the amount differs, so the peer's transfers are still valid.
         }
+
         if credit > 0 {
             self.limits[limit].next_fetch = now;
             self.carry_over(fleet, key, now);
             self.serve(fleet, limit, now);
             self.report_large_surplus(fleet, key, window, now);
         }
+
         // A transfer, or our share of a window that this message opened, may have added quota. If there is a state
         // store, move all but a small buffer to it, because a crash loses whatever is only in memory.
         if window.end() > now {
             self.sync_wallet(fleet, key, window.number(), 0);
         }
+
         // A peer that transferred nothing may be keeping its quota for other classes or its own queue. In that case,
         // wait for the retry timer before asking again.
         let requests_again = credit > 0 || !(self.limits.keys[key].ring.has_classes() || row.spendable > 0);

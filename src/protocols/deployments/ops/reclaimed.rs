@@ -11,18 +11,22 @@ impl Deployments {
         if !roster.was_reclaimed() {
             return;
         }
+
         for account in self.limits.keys[key].open.values_mut().filter(|account| account.window.end() > now) {
-            let (slices, window) = (account.key.quota.slices(), account.window);
+            let slices = account.key.quota.slices();
+            let window = account.window;
             let steps = (account.recounted_steps.into()..account.released_steps())
                 .map(|step| (slices.step_period(window, step), slices.step_amount(step)));
             let carried = (window.number() + 1).saturating_sub(slices.lifetime)..window.number();
             let periods = steps.chain(carried.map(|number| (slices.earlier(window, number), slices.amount)));
+
             let share = |(period, amount): (Window, u64)| match roster.place(&account.key, period, now) {
                 Some(place) => place.share(amount),
                 None if roster.is_too_early(period) => 0,
                 None => amount,
             };
             let reclaimed = periods.filter(|(period, _)| roster.is_reclaimed(period.start())).map(share).sum();
+
             account.allows_takeover = roster.allows_takeover();
             account.mark_reclaimed(reclaimed);
         }

@@ -53,6 +53,7 @@ impl Deployments {
         let to = reachable[self.random.below(reachable.len() as u64) as usize];
         let theirs = self.actors.known(to);
         let since = fleet.peers.get(to).map_or(0, |peer| peer.relayed);
+
         // Skip the peer's own usage reports. Also skip a change log entry if the same report has changed again since,
         // because the later entry will send it.
         let changes = self.cursors.changes.after(since).filter(|(change, row)| {
@@ -63,6 +64,7 @@ impl Deployments {
         if let Some(peer) = fleet.peers.get_mut(to) {
             peer.relayed = *last;
         }
+
         let mut chosen: Vec<RowId> = changes.into_iter().map(|(_, row)| row).collect();
         // Along with the changes, resend a few rows round-robin in case they were lost.
         for _ in 0..RESENT_ROWS {
@@ -71,6 +73,7 @@ impl Deployments {
                 chosen.push(next);
             }
         }
+
         for RowId { key, window, actor } in chosen {
             let window = self.limits.keys[key].open[&window].window;
             for row in self.rows_of(fleet, key, window, actor) {
@@ -86,6 +89,7 @@ impl Deployments {
         let mut positions =
             iter::once(turn).chain(others.map(|key| RowId { key: *key, window: 0, actor: ReplicaIndex::ME }));
         let next = positions.find_map(|row| self.limits.keys.get(row.key)?.row_from(row))?;
+
         self.cursors.next_resent = RowId { actor: ReplicaIndex(next.actor.0 + 1), ..next };
         Some(next)
     }

@@ -16,14 +16,18 @@ impl KeyState {
     /// Returns the slice with this number, if its refill can be spent here now.
     fn spendable_slice(&self, number: u64, now: Timestamp) -> Option<Window> {
         let current = self.window_at(now);
-        current.number().checked_sub(number).filter(|age| *age < self.slices.lifetime)?;
+        let age = current.number().checked_sub(number)?;
+        if age >= self.slices.lifetime {
+            return None;
+        }
         Some(self.slices.earlier(current, number)).filter(|slice| self.ring.is_in_force(slice.start()))
     }
 
     /// Removes the unspent shares of the slices before `end` from the account of slice `number`.
     fn take_savings(&mut self, number: u64, end: u64) -> Vec<Share> {
-        let both = self.carry.as_mut().zip(self.open.get_mut(&number));
-        both.map(|(carry, account)| carry.take_savings(end, account, &self.ring)).unwrap_or_default()
+        let Some(carry) = &mut self.carry else { return Vec::new() };
+        let Some(account) = self.open.get_mut(&number) else { return Vec::new() };
+        carry.take_savings(end, account, &self.ring)
     }
 
     /// Removes what is left in the current slice after its savings, which came from peers. Only they know its age, so
@@ -37,7 +41,8 @@ impl KeyState {
     fn add_savings(&mut self, share: Share, now: Timestamp) {
         let current = self.window_at(now).number();
         if self.spendable_slice(share.slice, now).is_some()
-            && let Some((carry, account)) = self.carry.as_mut().zip(self.open.get_mut(&current))
+            && let Some(carry) = &mut self.carry
+            && let Some(account) = self.open.get_mut(&current)
         {
             carry.add_savings(share, account, &self.ring);
         }
@@ -55,6 +60,7 @@ impl Deployments {
                 && self.limits.may_transfer(*key, slice, now)
                 && self.open(fleet, *key, slice, now).is_some()
         });
+
         for key in &keys {
             self.mark_reclaimed(fleet, *key, now);
             self.carry_over(fleet, *key, now);
@@ -71,6 +77,7 @@ impl Deployments {
         if (buckets.is_empty() || leaving.is_empty() && staying.is_empty()) && !self.savings.is_sending() {
             return;
         }
+
         // Only a handoff carries what is guaranteed to each class.
         buckets.retain(|key| !self.limits[self.limits.keys[*key].limit].classes.has_guarantees());
         for state in buckets.iter().map(|key| &self.limits.keys[*key]) {
@@ -79,6 +86,7 @@ impl Deployments {
                 self.savings.recall_from(self.actors.id_of(borrower), Shape::of(&state.key));
             }
         }
+
         let is_ready = |id| fleet.roster.has_joined(id) && fleet.support.of(id) == Some(true);
         if let Some(heir) = staying.into_iter().max_by_key(|id| (is_ready(*id), *id)) {
             for key in buckets {
@@ -89,34 +97,42 @@ impl Deployments {
                 }
             }
         }
+
         let knows_version = |id| fleet.support.of(id).is_some() || !fleet.is_reachable(id, now);
         let Some(messages) = self.savings.next_messages(knows_version) else { return };
         for savings in messages {
             fleet.send(Target::Replica(savings.heir), Message::from_savings(&savings.encode()));
         }
+
         // A departure is otherwise announced only to members, so leaving peers would choose this replica as their heir.
-        leaving.into_iter().for_each(|id| fleet.send_roster(id, now));
+        for id in leaving {
+            fleet.send_roster(id, now);
+        }
     }
 
     /// Adds what is new in a leaving peer's savings.
     pub(crate) fn handle_savings(&mut self, fleet: &mut Fleet, from: ReplicaId, bytes: &[u8], now: Timestamp) {
-        let Some(savings) = Savings::decode(bytes).filter(|it| it.heir == fleet.roster.me()) else { return };
+        let Some(savings) = Savings::decode(bytes).filter(|savings| savings.heir == fleet.roster.me()) else { return };
         let Some(limit) = self.limits.number_of(savings.limit) else { return };
         let is_named = |key: &KeyNo| Shape::of(&self.limits.keys[*key].key).version() == savings.shape;
         let Some(key) = self.limits.in_force(limit, now).find(is_named) else { return };
+
         let current = self.limits.keys[key].window_at(now);
         if self.open(fleet, key, current, now).is_none() {
             return;
         }
+
         self.freeze_slice(fleet, current, now);
         self.savings.forget_expired(now);
         self.repay_loan(fleet, key, from, now);
+
         for (number, total) in savings.totals {
             let Some(slice) = self.limits.keys[key].spendable_slice(number, now) else { continue };
             let state = &mut self.limits.keys[key];
             let amount = self.savings.merge(from, Shape::of(&state.key), slice.start(), total);
             state.add_savings(Share { slice: number, amount }, now);
         }
+
         self.carry_over(fleet, key, now);
         self.serve(fleet, limit, now);
     }
@@ -124,7 +140,11 @@ impl Deployments {
     /// Returns an unspent loan to a leaving peer, which passes it on as savings. At the slice's end it would lapse.
     fn repay_loan(&mut self, fleet: &mut Fleet, key: KeyNo, to: ReplicaId, now: Timestamp) {
         let slice = self.limits.keys[key].window_at(now);
-        let Some(peer) = self.actors.known(to).filter(|_| self.limits.may_transfer(key, slice, now)) else { return };
+        let Some(peer) = self.actors.known(to) else { return };
+        if !self.limits.may_transfer(key, slice, now) {
+            return;
+        }
+
         let state = &mut self.limits.keys[key];
         if self.savings.must_repay(to, Shape::of(&state.key), slice.end())
             && let Some(account) = state.open.get_mut(&slice.number())
@@ -146,21 +166,26 @@ impl Deployments {
         if self.checkpoint.is_none() {
             return;
         }
+
         let now = fleet.time.now;
         for key in self.open_buckets(fleet, now) {
             let state = &self.limits.keys[key];
-            let (current, next) = (state.window_at(now), state.window_after(now));
+            let current = state.window_at(now);
+            let next = state.window_after(now);
             if fleet.roster.has_frozen(next.start()) {
                 self.open(fleet, key, next, now); // The next process could not take this share.
                 self.mark_reclaimed(fleet, key, now);
             }
+
             let state = &mut self.limits.keys[key];
             let mut shares = state.take_savings(current.number(), next.number());
             shares.extend(state.take_borrowed(current.number()));
+
             // Record the slice even without a share of it: peers take those that begin while this replica is stopping.
             self.freeze_slice(fleet, current, now);
             let state = &mut self.limits.keys[key];
             shares.extend(state.take_savings(next.number(), next.number() + 1));
+
             let Some(checkpoint) = &mut self.checkpoint else { return };
             for share in shares {
                 checkpoint.store_savings(&state.key, state.slices.earlier(next, share.slice), share.amount);

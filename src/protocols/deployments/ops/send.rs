@@ -29,14 +29,23 @@ impl KeyState {
     /// Returns whether a row of this slice would tell peers only what they assume without it: that this replica has used
     /// nothing, and holds an even part of a full bucket.
     fn is_assumed(&self, slice: &Account, replicas: u64, now: Timestamp) -> bool {
-        let Some(carry) = self.carry.as_ref().filter(|_| slice.version == 0) else { return false };
-        let is_plain = slice.key.quota.has_short_slices() && slice.mode.has_rights() && !self.ring.has_classes();
-        if !is_plain || (slice.usage(&self.ring).reserved, slice.given(), slice.received()) != (0, 0, 0) {
+        let Some(carry) = &self.carry else { return false };
+        if slice.version != 0 {
             return false;
         }
-        let current = self.open.get(&self.window_at(now).number()).filter(|_| now < slice.window.end());
-        let Some(current) = current else { return true };
-        let (even, slices) = (current.key.quota.largest_claim() / replicas, self.slices.lifetime);
+
+        let is_plain = slice.key.quota.has_short_slices() && slice.mode.has_rights() && !self.ring.has_classes();
+        if !is_plain || slice.usage(&self.ring).reserved != 0 || slice.given() != 0 || slice.received() != 0 {
+            return false;
+        }
+
+        if now >= slice.window.end() {
+            return true;
+        }
+        let Some(current) = self.open.get(&self.window_at(now).number()) else { return true };
+
+        let even = current.key.quota.largest_claim() / replicas;
+        let slices = self.slices.lifetime;
         // A slice's refill makes up for this much. In the current slice, only the rounding of each share is ignored.
         let refill = even / slices;
         let tolerance = if now < slice.window.start() { refill } else { refill.min(slices) };
@@ -55,8 +64,10 @@ impl Deployments {
         // Limit the number of usage reports sent in this tick, unless this replica is leaving and may get no more
         // ticks.
         let mut budget = if fleet.roster.is_leaving() { usize::MAX } else { (copies / peers).max(1) as usize };
+
         let sharing = fleet.roster.sharing_peers().count() as u64 + 1;
         let reachable = fleet.roster.peers().filter(|(id, _)| fleet.is_reachable(*id, fleet.time.now)).count();
+
         let turn = std::mem::replace(&mut self.cursors.next_published, KeyNo::FIRST);
         let keys: Vec<KeyNo> =
             self.limits.active.range(turn..).chain(self.limits.active.range(..turn)).copied().collect();
@@ -67,11 +78,13 @@ impl Deployments {
                 self.cursors.rounds = keys.len().div_ceil(index) as u32;
                 return;
             }
+
             if let Some(carry) = &mut self.limits.keys[key].carry {
                 carry.reachable_peers = reachable;
             }
             let limit = self.limits.keys[key].limit;
             let is_idle = self.limits[limit].open_permits.are_all_settled() && self.queues.is_empty(limit);
+
             let numbers: Vec<u64> = self.limits.keys[key].open.keys().collect();
             for number in numbers {
                 let may_transfer =
@@ -82,6 +95,7 @@ impl Deployments {
                 if is_assumed {
                     continue;
                 }
+
                 if is_idle {
                     account.mark_settled(&state.ring);
                 }
@@ -90,11 +104,13 @@ impl Deployments {
                     account.changed =
                         self.cursors.changes.record(RowId { key, window: number, actor: ReplicaIndex::ME });
                 }
+
                 let window = account.window;
                 self.repeat_transfers(fleet, key, window);
                 if fleet.attached && self.send_class_report(fleet, key, window, None) {
                     budget = budget.saturating_sub(2);
                 }
+
                 let state = &mut self.limits.keys[key];
                 let account = state.open.get_mut(&number).expect("listed above");
                 if account.repeat > 0 && fleet.attached {
@@ -122,17 +138,20 @@ impl Deployments {
         let may_transfer = self.limits.may_transfer(key, window, fleet.time.now);
         let state = &mut self.limits.keys[key];
         let Some(account) = state.open.get_mut(&window.number()) else { return };
+
         if account.publish(&state.ring, state.demand, may_transfer) {
             account.repeat = SENDS;
             account.changed =
                 self.cursors.changes.record(RowId { key, window: window.number(), actor: ReplicaIndex::ME });
         }
+
         let total = account.given_to(actor);
         let mut given = if total > 0 { vec![(id, total)] } else { Vec::new() };
         if account.is_settled {
             given.push(Row::settled_marker(me));
         }
         let row = own_row(me, state, &state.open[&window.number()], given);
+
         // Send the per-class report first. The peer must know which class the transferred quota is guaranteed to before
         // its queued requests can spend it.
         if state.has_guarantees(window.number()) {
@@ -149,13 +168,11 @@ impl Deployments {
         for key in self.limits.active.iter().copied() {
             let state = &self.limits.keys[key];
             for account in state.open.values().filter(|account| account.version > 0) {
-                rows.extend(
-                    self.rows_of(fleet, key, account.window, ReplicaIndex::ME)
-                        .into_iter()
-                        .map(|row| (account.changed, row)),
-                );
+                let parts = self.rows_of(fleet, key, account.window, ReplicaIndex::ME);
+                rows.extend(parts.into_iter().map(|row| (account.changed, row)));
             }
         }
+
         rows.sort_by_key(|(changed, row)| (std::cmp::Reverse(*changed), row.key, row.window));
         rows.into_iter().map(|(_, row)| row).collect()
     }
@@ -169,10 +186,12 @@ impl Deployments {
     pub(crate) fn rows_of(&self, fleet: &Fleet, key: KeyNo, window: Window, actor: ReplicaIndex) -> Vec<Row> {
         let state = &self.limits.keys[key];
         let Some(account) = state.open.get(&window.number()) else { return Vec::new() };
+
         let mut given: Vec<_> = account.given_by(actor).map(|(to, total)| (self.actors.id_of(to), total)).collect();
         if actor == ReplicaIndex::ME && account.is_settled {
             given.push(Row::settled_marker(fleet.roster.me()));
         }
+
         let row = if actor == ReplicaIndex::ME {
             own_row(fleet.roster.me(), state, account, Vec::new())
         } else {
@@ -195,6 +214,7 @@ impl Deployments {
                 typical: peer.typical.into(),
             }
         };
+
         if given.is_empty() {
             return vec![row];
         }

@@ -12,6 +12,13 @@ use crate::quota::{ClassNo, Denied, KeyNo, LimitNo, MAX_OBEYED_DELAY, Obstacle, 
 /// The retry time if peers have enough quota. A transfer takes only a few round trips.
 const TRANSFER_TIME: Duration = Duration::from_millis(100);
 
+/// One quota's status, and the time until a rejected request is expected to fit into it.
+struct Outlook {
+    earliest: Duration,
+    key: KeyNo,
+    standing: Standing,
+}
+
 impl Deployments {
     /// Returns a quota's status in the window that contains `now`, or in its first window if it has not taken effect
     /// yet. For a bucket, `used` is the usage of the unexpired slices, from which retry times are computed. Users see
@@ -22,6 +29,7 @@ impl Deployments {
         let quota = state.version_at(window.start()).quota;
         let slices = quota.slices();
         let limit = slices.max_spendable();
+
         let (used, balance, owned, reachable) = match state.open.get(&window.number()) {
             Some(account) => (
                 state.used_in(window),
@@ -48,15 +56,18 @@ impl Deployments {
                 (state.used_in(window), owned + state.mode.allowance(share) as i64, owned, reachable)
             }
         };
+
         // The usage of earlier fleets is in no row.
         let has_totals = fleet.roster.is_whole_limit() && slices.lifetime == 1 && self.has_total(key, window);
         let used = if has_totals { used.max(self.known_usage(fleet, key, window).used) } else { used };
+
         let spendable = balance.max(0) as u64;
         // Count only the quota that this replica owns, without the extra that `elastic` mode lets it spend. The peers'
         // quota (`margin`) is the limit minus usage minus this amount, so including the extra would understate it.
         let rights = if state.mode_in(window).has_rights() { owned.max(0) as u64 } else { spendable };
         let margin = limit.saturating_sub(used).saturating_sub(rights);
         let margin_reachable = reachable.min(margin);
+
         Standing {
             quota,
             window_start: window.start(),
@@ -83,6 +94,7 @@ impl Deployments {
         if !state.ring.has_classes() {
             return standing;
         }
+
         let window = state.window_at(now);
         let reachable = self.reachable_rights(fleet, key, window, Some(class), &self.reachable(fleet, now));
         let spendable = standing.spendable.min(state.available_to(class, window.number(), now));
@@ -98,9 +110,11 @@ impl Deployments {
         let state = &self.limits.keys[key];
         let version = state.version_at(window.start());
         let slices = version.quota.slices();
+
         if let Some(left) = self.checkpoint.as_ref().and_then(|kept| kept.left_of(&version, window)) {
             return (left, 0);
         }
+
         let share = |release_step, amount| {
             let place = fleet.roster.place(&version, release_step, now);
             let place = place.or_else(|| self.checkpoint.as_ref()?.predecessor_place(&version, release_step));
@@ -108,6 +122,7 @@ impl Deployments {
             place.map_or(0, |place| place.share(left))
         };
         let first = share(slices.step_period(window, 0), slices.step_amount(0));
+
         let Some(carry) = &state.carry else { return (first, 0) };
         let number = window.number();
         let unallocated = carry.peek_unallocated(number);
@@ -144,6 +159,7 @@ impl Deployments {
             Some(shortfall) => shortfall.key,
             None => self.limits.in_force(limit, now).next().unwrap_or(self.limits[limit].keys[0]),
         };
+
         if let Some(retry_after) = shortfall.and_then(|shortfall| shortfall.guard_remaining(request.edge, now)) {
             let last = self.limits.keys[key].window_at(now).start().minus(Duration::from_millis(1));
             return Denied::Exhausted {
@@ -151,20 +167,28 @@ impl Deployments {
                 retry_after,
             };
         }
+
         let outlook = |key| {
             let standing = self.class_quota_status(fleet, key, request.class, now);
-            (self.fits_in(fleet, key, &standing, request, now), key, standing)
+            Outlook { earliest: self.fits_in(fleet, key, &standing, request, now), key, standing }
         };
-        let others = self.limits.in_force(limit, now).filter(|other| *other != key).map(outlook);
-        let others = others.filter(|(earliest, ..)| *earliest > TRANSFER_TIME);
-        let (earliest, key, standing) = others.fold(outlook(key), |last, it| if it.0 > last.0 { it } else { last });
+        let mut last = outlook(key);
+        for other in self.limits.in_force(limit, now).filter(|other| *other != key).map(outlook) {
+            if other.earliest > TRANSFER_TIME && other.earliest > last.earliest {
+                last = other;
+            }
+        }
+        let Outlook { earliest, key, standing } = last;
+
         let amount = required(&request.claim, standing.quota.unit());
         let retry_after = fleet.time.behind(fleet.time.clock) + earliest + self.jitter(key, earliest);
         let obstacle = self.obstacle(fleet, key, &standing, amount, now);
-        let standing = Box::new(match standing.is_bucket() {
-            true => self.for_class(fleet, key, request.class, self.reported_status(fleet, key, now), now),
-            false => standing,
+        let standing = Box::new(if standing.is_bucket() {
+            self.for_class(fleet, key, request.class, self.reported_status(fleet, key, now), now)
+        } else {
+            standing
         });
+
         match obstacle {
             Some(why) => Denied::Unreachable { standing, retry_after, why },
             None => Denied::Exhausted { standing, retry_after },
@@ -216,8 +240,10 @@ impl Deployments {
         let state = &self.limits.keys[key];
         let slices = standing.quota.slices();
         let window = slices.length();
-        let (amount, current) = (required(&request.claim, standing.quota.unit()), state.window_at(now));
+        let amount = required(&request.claim, standing.quota.unit());
+        let current = state.window_at(now);
         let queue_time = self.queue_time(fleet, key, request.class, now);
+
         let earliest = if standing.spendable + standing.margin_reachable >= amount && queue_time.is_zero() {
             TRANSFER_TIME.min(window)
         } else if let Some(time) = self.takeover_time(fleet, key, request, now) {
@@ -236,6 +262,7 @@ impl Deployments {
             let guarded_ms = if slices.guarded && covered >= current.end() { request.edge.early_ms } else { 0 };
             covered.plus(Duration::from_millis(guarded_ms)).since(now)
         };
+
         // A request that can wait for its turn may come back as soon as the queue has moved.
         if request.policy.is_last() { earliest } else { earliest.saturating_add(queue_time) }
     }
@@ -244,8 +271,10 @@ impl Deployments {
     /// their backlog needs at the limit's rate, and 10% of a slice or of a minute.
     fn jitter(&mut self, key: KeyNo, earliest: Duration) -> Duration {
         let state = &self.limits.keys[key];
-        let (length, backlog) = (state.slices.length(), u128::from(state.demand) * earliest.as_millis() / 1_000);
+        let length = state.slices.length();
+        let backlog = u128::from(state.demand) * earliest.as_millis() / 1_000;
         let backlog_ms = backlog.saturating_mul(length.as_millis()) / u128::from(state.slices.amount);
+
         let most = (length.min(MAX_OBEYED_DELAY) / 10).min(MAX_OBEYED_DELAY.checked_sub(earliest).unwrap_or(length));
         Duration::from_millis(self.random.below(most.as_millis().min(backlog_ms) as u64 + 1))
     }

@@ -62,6 +62,7 @@ impl Deployments {
         {
             return 0;
         }
+
         let unused = self.quota_status(fleet, key, now).margin_unreachable;
         unused.min(self.margin(fleet, key, window, now).unwrap_or(0)) / (fleet.roster.peers().count() as u64 + 1)
     }
@@ -75,6 +76,7 @@ impl Deployments {
             let users = account.peers.values().filter(|row| row.reserved > 0);
             replicas.extend(users.map(|row| self.actors.id_of(row.peer)));
         }
+
         replicas.len() as u64 + fleet.roster.unanswered_in(window.start())
     }
 
@@ -84,6 +86,7 @@ impl Deployments {
         if account.mode.has_rights() {
             return None;
         }
+
         let limit = account.key.quota.largest_claim();
         let replicas = self.replicas_in(fleet, Some(account), account.window);
         Some((limit, replicas.saturating_mul(account.mode.largest(limit)).saturating_sub(limit)))
@@ -119,11 +122,13 @@ impl Deployments {
             let actor = self.actors.known(id);
             let rows = state.open.values().rev().filter_map(|account| account.peers.get(&actor?));
             let rate = rows.map(|row| u64::from(row.demand)).next().unwrap_or(state.demand);
+
             let silence = fleet.peers.get(id).map_or(age, |peer| {
                 now.since(peer.last_seen)
                     + fleet.time.interval * self.cursors.rounds
                     + Duration::from_millis(peer.rtt_ms / 2)
             });
+
             let unreported = u128::from(rate) * silence.min(age).as_millis() / 1_000;
             unreported.min(u128::from(state.key.quota.amount())) as u64
         })

@@ -56,7 +56,8 @@ impl Deployments {
         fleet: &Fleet,
         limit: LimitNo,
         request: &AdmissionRequest,
-        (ahead, rivals): (Claim, Claim),
+        ahead: Claim,
+        rivals: Claim,
         now: Timestamp,
     ) -> bool {
         self.limits.in_force(limit, now).all(|key| {
@@ -112,8 +113,10 @@ impl Deployments {
     pub(crate) fn own_part(&self, fleet: &Fleet, key: KeyNo, now: Timestamp) -> f64 {
         let state = &self.limits.keys[key];
         let replicas = self.replicas_in(fleet, None, state.window_after(now)).max(1) as f64;
-        let (current, slices) = (state.window_at(now), state.slices);
+        let current = state.window_at(now);
+        let slices = state.slices;
         let share = slices.released_at(current, now).max(1) as f64 / replicas;
+
         let recent = state.open.range(current.number().saturating_sub(slices.lifetime)..=current.number());
         let unused = self.reachable(fleet, now).into_iter().map(|(peer, _)| {
             let rows = recent.iter().filter_map(|account| account.peers.get(&peer));
@@ -121,6 +124,7 @@ impl Deployments {
             let used = if slices.lifetime > 1 { used.sum() } else { used.fold(0.0, f64::max) };
             (1.0 - used / share).max(0.0)
         });
+
         ((1.0 + unused.sum::<f64>()) / replicas).min(1.0)
     }
 
@@ -130,6 +134,7 @@ impl Deployments {
         if !self.has_long_queue(state.limit, class, now) {
             return Duration::ZERO;
         }
+
         let queued = self.queues.expected_usage(state.limit, class).amount(state.key.quota.unit());
         let slices = queued as f64 / (state.slices.amount as f64 * self.own_part(fleet, key, now));
         state.slices.length().saturating_mul(slices as u32)

@@ -22,6 +22,7 @@ impl Deployments {
         let now = fleet.time.now.max(now);
         let limit = self.limits.number_of(LimitId::of(limit))?;
         let percent = self.limits.in_force(limit, now).filter_map(|key| self.used_percent_if_full(key, now)).max()?;
+
         let is_known = || fleet.roster.sharing_peers().all(|id| fleet.is_reachable(id, now));
         (percent < UNDERUSED_PERCENT && is_known()).then_some(percent as u8)
     }
@@ -33,14 +34,19 @@ impl Deployments {
         for position in 0..self.limits[limit].keys.len() {
             let key = self.limits[limit].keys[position];
             let state = &mut self.limits.keys[key];
-            let (unit, number) = (state.key.quota.unit(), state.window_at(now).number());
+            let unit = state.key.quota.unit();
+            let number = state.window_at(now).number();
             // Skip token buckets. Unused quota carries over between their time slices, so the usage of one slice says
             // nothing about whether the limit is full.
             if unit == Unit::Requests || state.carry.is_some() {
                 continue;
             }
+
             let is_short = state.balance_of(request.class, number, now) < request.claim.amount(unit) as i64;
-            if let Some(account) = state.open.get_mut(&number).filter(|account| is_short && !account.was_full) {
+            if is_short
+                && let Some(account) = state.open.get_mut(&number)
+                && !account.was_full
+            {
                 account.was_full = u128::from(account.used(&state.ring)) * 100 >= capacity(account) * FULL_PERCENT;
             }
         }
@@ -59,11 +65,13 @@ impl Deployments {
             (end.plus(closes.since(end) / 4)..closes).contains(&now)
         });
         let settled: Vec<&Account> = settled.collect();
+
         // A sliding window is accounted as several short windows (slices), so sum all that fall within its length.
         let from = settled.last()?.window.end().minus(state.key.quota.window().duration());
         let slices = || settled.iter().filter(|account| account.window.end() > from);
         let used: u128 = slices().map(|account| u128::from(account.used(&state.ring))).sum();
         let capacity: u128 = slices().map(|account| capacity(account)).sum();
+
         slices().any(|account| account.was_full).then(|| used * 100 / capacity.max(1))
     }
 }

@@ -30,23 +30,29 @@ impl Deployments {
             if !is_recounted(state.key.quota) {
                 continue;
             }
+
             let window = state.window_at(now);
             let quota = state.version_at(now).quota;
             let has_rights = state.mode_in(window).has_rights();
-            let is_resumed = self.checkpoint.as_ref().is_some_and(|it| it.has_record(&state.key, window));
+            let is_resumed =
+                self.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.has_record(&state.key, window));
             let has_changed = is_resumed || fleet.has_changed_in(window, now);
             // A takeover finds all missing rights, except those of a pod that is silent and still counts.
             let is_taken_over = self.can_take_over(fleet, key, now) && !fleet.has_silent_holder(SKIPPED_WITHIN, now);
             let may_miss = has_rights && quota.amount() < Quota::MAX_AMOUNT && has_changed && !is_taken_over;
             let missing = if may_miss { self.missing(fleet, key, &mut fractions, now) } else { 0 };
             let pending = if quota == state.key.quota { 0 } else { state.key.quota.amount() };
-            for (kind, amount) in [(Kind::Missing, missing), (Kind::Pending, pending)].into_iter().filter(|it| it.1 > 0)
-            {
+
+            for (kind, amount) in [(Kind::Missing, missing), (Kind::Pending, pending)] {
+                if amount == 0 {
+                    continue;
+                }
                 let cause = if has_rights { self.why_not_recounted(fleet, window, kind, now) } else { Reason::SumMode };
                 let limit = self.limits[state.limit].name.clone();
                 found.push(Unusable { limit, quota, kind, amount, until: window.end(), cause });
             }
         }
+
         found
     }
 
@@ -56,26 +62,35 @@ impl Deployments {
         let quota = state.version_at(now).quota;
         let slices = quota.slices();
         let account = state.open.get(&window.number());
-        let mut known = account.map_or(0, |it| i128::from(it.used(&state.ring)) + i128::from(it.owned(&state.ring)));
+
+        let in_rows = account.map_or(0, |account| account.used(&state.ring));
+        let owned = account.map_or(0, |account| account.owned(&state.ring));
+        let mut known = i128::from(in_rows) + i128::from(owned);
         if self.has_total(key, window) {
-            let in_rows = account.map_or(0, |it| it.used(&state.ring));
             known += i128::from(self.known_usage(fleet, key, window).used.saturating_sub(in_rows));
         }
+
         // A replica takes its shares only when it first uses a window.
         let mut idle = Vec::from_iter(account.is_none().then(|| fleet.roster.me()));
         for (actor, id) in self.reachable(fleet, now) {
-            match account.and_then(|it| it.peers.get(&actor)) {
+            match account.and_then(|account| account.peers.get(&actor)) {
                 Some(row) => known += i128::from(row.spendable),
                 None => idle.push(id),
             }
         }
+
         let has_state = self.checkpoint.is_some();
         let steps = fractions.entry((quota.with_amount(1), idle)).or_insert_with_key(|(_, idle)| {
             let starts = (0..slices.release_steps).map(|step| slices.step_period(window, step).start());
-            starts.take_while(|start| *start <= now).map(|it| fleet.roster.fraction_of(idle, it, has_state)).collect()
+            let started = starts.take_while(|start| *start <= now);
+            started.map(|start| fleet.roster.fraction_of(idle, start, has_state)).collect()
         });
+
         // Without ticks, a standalone replica takes later steps only when it needs them.
-        let counted = account.filter(|_| !fleet.attached).map_or(steps.len() as u32, |it| it.released_steps());
+        let counted = match account {
+            Some(account) if !fleet.attached => account.released_steps(),
+            _ => steps.len() as u32,
+        };
         let untaken: f64 = steps.iter().zip(0..).map(|(part, step)| part * slices.step_amount(step) as f64).sum();
         let released = slices.released(counted);
         (i128::from(released) - known - untaken.ceil() as i128).clamp(0, released.into()) as u64
@@ -83,16 +98,23 @@ impl Deployments {
 
     fn why_not_recounted(&self, fleet: &Fleet, window: Window, kind: Kind, now: Timestamp) -> Reason {
         let roster = &fleet.roster;
-        let name =
-            |id| roster.everybody().find(|it| it.0 == id).map_or_else(|| id.to_string(), |it| it.1.node.to_string());
-        let peer =
-            |matches: &dyn Fn(ReplicaId) -> bool| roster.peers().map(|(id, _)| id).find(|id| matches(*id)).map(name);
+        let name = |id: ReplicaId| match roster.everybody().find(|(other, ..)| *other == id) {
+            Some((_, endpoint, _)) => endpoint.node.to_string(),
+            None => id.to_string(),
+        };
+        let peer = |matches: &dyn Fn(ReplicaId) -> bool| {
+            let mut ids = roster.peers().map(|(id, _)| id);
+            ids.find(|id| matches(*id)).map(name)
+        };
         let silent = peer(&|id| !fleet.is_reachable(id, now)).or_else(|| Some(roster.unresolved().next()?.to_string()));
+
         if !fleet.attached && kind == Kind::Missing {
             Reason::UnknownUsage
         } else if roster.lost_pods() == LostPods::Keep {
-            let silent = silent.filter(|_| kind == Kind::Missing);
-            silent.map_or(Reason::Keep, |pod| Reason::Unreachable { pod, is_recounted: false })
+            match silent {
+                Some(pod) if kind == Kind::Missing => Reason::Unreachable { pod, is_recounted: false },
+                _ => Reason::Keep,
+            }
         } else if let Some(pod) = peer(&|id| fleet.is_reachable(id, now) && !self.recount.peers.contains_key(&id)) {
             Reason::EarlierRelease(pod)
         } else if window.start() < self.recount.history.coverage.since {

@@ -38,6 +38,7 @@ impl PeerBalances {
         } else if known.slice.end() <= now {
             known.refunded = known.refunded.saturating_add(change);
         }
+
         if self.all.len() > 2 * self.swept {
             self.all.retain(|(shape, _), balance| now < shape.expires_at(balance.slice.end()));
             self.swept = self.all.len();

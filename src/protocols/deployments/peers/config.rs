@@ -53,6 +53,7 @@ impl PeerConfigs {
             hash.write_u64(key.limit.bits());
             hash.write_u64(key.quota.version());
         }
+
         self.own = parts.into_iter().map(|(part, hash)| (part, hash.finish() as u32)).collect();
     }
 
@@ -66,11 +67,9 @@ impl PeerConfigs {
     /// peers for which `counts` returns true are compared.
     pub(crate) fn differing(&self, counts: impl Fn(&ReplicaId) -> bool) -> BTreeSet<u8> {
         let configs = self.configs.iter().filter(|(_, peers)| peers.iter().any(&counts));
-        configs
-            .flat_map(|(theirs, _)| &theirs.parts)
-            .filter(|(part, hash)| self.own.get(*part).is_some_and(|own| own != *hash))
-            .map(|(part, _)| *part)
-            .collect()
+        let parts = configs.flat_map(|(theirs, _)| &theirs.parts);
+        let differing = parts.filter(|(part, hash)| self.own.get(*part).is_some_and(|own| own != *hash));
+        differing.map(|(part, _)| *part).collect()
     }
 
     /// Returns the configuration that a peer advertised, if any.
@@ -101,10 +100,11 @@ impl PeerConfigs {
             peers.retain(|peer| *peer != from && stays(*peer));
             !peers.is_empty()
         });
-        match self.configs.iter().position(|(known, _)| *known == theirs) {
-            Some(index) => drop(self.configs[index].1.insert(from)),
-            None if self.configs.len() < MAX_MEMBERS => self.configs.push((theirs, [from].into())),
-            None => {}
+
+        if let Some((_, peers)) = self.configs.iter_mut().find(|(known, _)| *known == theirs) {
+            peers.insert(from);
+        } else if self.configs.len() < MAX_MEMBERS {
+            self.configs.push((theirs, [from].into()));
         }
     }
 }

@@ -47,6 +47,7 @@ impl ReplicaIndices {
         if self.ids.len() >= MAX_REPLICAS {
             return None;
         }
+
         let actor = ReplicaIndex(self.ids.len() as u16);
         self.ids.push(id);
         self.numbers.insert(id, actor);

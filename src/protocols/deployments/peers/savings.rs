@@ -47,12 +47,17 @@ impl SavingsTotals {
 
     /// Returns the messages of this tick, or `None` once they have been repeated often enough.
     pub(crate) fn next_messages(&mut self, knows_version: impl Fn(ReplicaId) -> bool) -> Option<Vec<Savings>> {
-        let sends = Some(self.sends.get_or_insert(0)).filter(|sends| **sends < SENDS)?;
+        let sends = self.sends.get_or_insert(0);
+        if *sends >= SENDS {
+            return None;
+        }
+
         if self.version_wait < MAX_VERSION_WAIT && !self.sent.keys().all(|(heir, _)| knows_version(*heir)) {
             self.version_wait += 1;
         } else {
             *sends += 1;
         }
+
         let messages = self.sent.iter().map(|(&(heir, shape), totals)| Savings {
             heir,
             limit: shape.limit(),

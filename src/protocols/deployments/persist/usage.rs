@@ -17,16 +17,17 @@ impl Checkpoint {
 
     /// Stores the fleet's usage of a window or slice if it has changed, and returns whether that succeeded.
     pub(crate) fn store_usage(&mut self, key: &Key, window: Window, total: Total, now: Timestamp) -> bool {
-        while let Some(ended) = self.usage.records.first_entry().filter(|it| it.key().end <= now) {
+        while let Some(ended) = self.usage.records.first_entry().filter(|entry| entry.key().end <= now) {
             self.free.push(ended.remove().index);
         }
 
         let window = WindowKey::of(key, window);
         let stored = self.usage.records.get(&window).copied();
-        if stored.map_or(0, |it| it.total.used) == total.used {
+        if stored.map_or(0, |stored| stored.total.used) == total.used {
             return true;
         }
-        let index = stored.map_or_else(|| self.next_index(), |it| it.index);
+
+        let index = stored.map_or_else(|| self.next_index(), |stored| stored.index);
         self.usage.records.insert(window, StoredTotal { index, total });
         self.put(index, &Rights::of_usage(key, window, total).encode(index))
     }

@@ -45,9 +45,10 @@ impl Saturation {
     /// Records what fills the limit. If it was used up and much of it is now refundable, it has recovered in
     /// between and then filled quickly. That is a new burst, however recent the overload was.
     pub(crate) fn record_cause(&mut self, is_refundable: bool) {
-        if std::mem::replace(&mut self.is_used_up, !is_refundable) && is_refundable {
+        if self.is_used_up && is_refundable {
             self.first_rejected = None;
         }
+        self.is_used_up = !is_refundable;
     }
 
     /// Records a rejection. `in_burst` means that the request had been queued during a burst of traffic. It then
@@ -62,6 +63,7 @@ impl Saturation {
     /// Returns when the full limit began to reject requests. `None` if it has rejected none, or if no request has found
     /// it full for `BURST_RESET_AFTER`.
     pub(crate) fn first_rejected(self, now: Timestamp) -> Option<Timestamp> {
-        self.first_rejected.filter(|_| self.last_arrival.is_some_and(|last| now.since(last) < BURST_RESET_AFTER))
+        let is_ongoing = self.last_arrival.is_some_and(|last| now.since(last) < BURST_RESET_AFTER);
+        if is_ongoing { self.first_rejected } else { None }
     }
 }

@@ -165,7 +165,7 @@ impl Queued {
 #[derive(Debug)]
 struct Queue {
     queued: VecDeque<Queued>,
-    /// When to next check whether the requests queued during a burst of traffic can still expect to get quota.
+    /// When to ask peers again for quota for the queued requests.
     retry_at: Timestamp,
     /// When to check again whether refunds are still likely to make room for the requests queued during a burst.
     review: Timestamp,
@@ -266,13 +266,16 @@ impl WaitQueues {
     pub(crate) fn enqueue(&mut self, limit: LimitNo, request: AdmissionRequest, clock: Timestamp) -> Ticket {
         let wait = request.burst().map_or(request.wait, |burst| burst.wait);
         let left = wait.saturating_sub(request.waited).max(Duration::from_millis(1));
-        let length = match left <= MAX_TRANSFER_WAIT {
-            true => WaitLength::Brief,
-            false if wait > request.wait => WaitLength::Burst,
-            false => WaitLength::Ordinary,
+        let length = if left <= MAX_TRANSFER_WAIT {
+            WaitLength::Brief
+        } else if wait > request.wait {
+            WaitLength::Burst
+        } else {
+            WaitLength::Ordinary
         };
         let ticket = Ticket { since: clock.minus(request.waited), number: self.next_ticket, length };
         self.next_ticket += 1;
+
         let queue = self.queues.entry(limit);
         let queue = queue.or_insert_with(|| Queue {
             queued: VecDeque::new(),
@@ -282,6 +285,7 @@ impl WaitQueues {
         if request.is_revised() {
             queue.review = queue.review.min(clock.plus(REVIEW_INTERVAL));
         }
+
         let place = queue.queued.partition_point(|queued| queued.ticket < ticket);
         queue.queued.insert(place, Queued { ticket, request, deadline: clock.plus(left), failed_review: false });
         ticket
@@ -296,7 +300,11 @@ impl WaitQueues {
     ) -> Option<AdmissionRequest> {
         let queued = &mut self.queues.get_mut(&limit)?.queued;
         let index = queued.binary_search_by_key(&ticket, |queued| queued.ticket).ok()?;
-        let request = Some(&mut queued[index].request).filter(|request| request.is_revised())?;
+        let request = &mut queued[index].request;
+        if !request.is_revised() {
+            return None;
+        }
+
         if let WaitPolicy::Burst(burst) = &mut request.policy {
             burst.estimate = estimate;
         }
@@ -316,9 +324,12 @@ impl WaitQueues {
     pub(crate) fn record_review(&mut self, limit: LimitNo, fits: &[bool], now: Timestamp) -> Vec<usize> {
         let mut given_up = Vec::new();
         let Some(queue) = self.queues.get_mut(&limit) else { return given_up };
+
         queue.review = Timestamp::NEVER;
         for (index, (queued, fits)) in queue.queued.iter_mut().zip(fits).enumerate() {
-            if std::mem::replace(&mut queued.failed_review, !fits) && !fits {
+            let has_failed_before = queued.failed_review;
+            queued.failed_review = !fits;
+            if has_failed_before && !fits {
                 given_up.push(index);
             } else if queued.request.is_revised() {
                 queue.review = now.plus(REVIEW_INTERVAL);
@@ -332,6 +343,7 @@ impl WaitQueues {
     /// for a new usage estimate, because a stale one would block the class until the next review.
     pub(crate) fn remove(&mut self, limit: LimitNo, index: usize) -> Option<Queued> {
         let removed = self.queues.get_mut(&limit)?.queued.remove(index)?;
+
         let first = self.of(limit, removed.request.class).next().filter(|first| first.request.is_always_revised);
         if let Some(ticket) = first.map(|first| first.ticket).filter(|ticket| *ticket > removed.ticket) {
             self.decided.push_back((ticket, Admission::Queued(ticket)));
@@ -443,10 +455,10 @@ impl WaitQueues {
 
     /// Removes and returns the admission or rejection of one queued request, if it has been decided.
     pub(crate) fn decision_of(&mut self, ticket: Ticket) -> Option<Admission> {
-        let index = self
-            .decided
-            .iter()
-            .position(|(decided, admission)| *decided == ticket && !matches!(admission, Admission::Queued(_)))?;
+        let is_decision = |(decided, admission): &(Ticket, Admission)| {
+            *decided == ticket && !matches!(admission, Admission::Queued(_))
+        };
+        let index = self.decided.iter().position(is_decision)?;
         self.decided.remove(index).map(|(_, admission)| admission)
     }
 

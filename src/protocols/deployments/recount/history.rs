@@ -44,14 +44,17 @@ impl Default for History {
 
 impl History {
     pub(crate) fn record(&mut self, row: RowKey, spent: Spent, now: Timestamp) {
-        if spent[0] == 0 || row.window.end <= now {
+        let [reserved, refunded] = spent;
+        if reserved == 0 || row.window.end <= now {
             return;
         }
         if self.rows.len() >= MAX_ROWS && !self.rows.contains_key(&row) {
             return self.miss_usage(now);
         }
-        let known = self.rows.entry(row).or_default();
-        *known = [known[0].max(spent[0]), known[1].max(spent[1])];
+
+        let [known_reserved, known_refunded] = self.rows.entry(row).or_default();
+        *known_reserved = reserved.max(*known_reserved);
+        *known_refunded = refunded.max(*known_refunded);
     }
 
     /// Notes that some usage is unknown in the windows that start at or before `until`.
@@ -61,7 +64,7 @@ impl History {
     }
 
     pub(crate) fn forget_ended(&mut self, now: Timestamp) {
-        while let Some(ended) = self.rows.first_entry().filter(|it| it.key().window.end <= now) {
+        while let Some(ended) = self.rows.first_entry().filter(|entry| entry.key().window.end <= now) {
             ended.remove();
         }
     }
@@ -78,7 +81,8 @@ impl History {
     pub(crate) fn of_unit(&self, window: WindowKey) -> impl Iterator<Item = (&RowKey, &Spent)> {
         let end_after = |end: &Timestamp| {
             let window = WindowKey { end: end.next(), ..WindowKey::default() };
-            Some(self.rows.range(RowKey { window, replica: 0 }..).next()?.0.window.end).filter(|next| next > end)
+            let (next, _) = self.rows.range(RowKey { window, replica: 0 }..).next()?;
+            (next.window.end > *end).then_some(next.window.end)
         };
         std::iter::successors(end_after(&Timestamp::ZERO), end_after).flat_map(move |end| {
             let row = |shape, replica| RowKey { window: WindowKey { end, shape, ..window }, replica };
@@ -94,19 +98,21 @@ impl History {
     ) -> Option<(ReplicaId, RecountMessage)> {
         self.read.retain(|id, _| peers.contains_key(id));
         self.fetch.take_if(|fetch| !peers.contains_key(&fetch.peer));
+
         if self.fetch.is_none() && self.rows.len() < MAX_ROWS {
             let knows_more = |(id, theirs): &(&ReplicaId, &Summary)| {
                 let differs = own.members != 0 && theirs.members == own.members && theirs.departed != own.departed;
-                let is_new = self.read.get(id).is_none_or(|it| it.departed != theirs.departed);
+                let is_new = self.read.get(id).is_none_or(|read| read.departed != theirs.departed);
                 theirs.coverage < self.coverage
                     || (differs && is_new)
                     || (theirs.is_leaving && !self.has_read_last(**id))
             };
-            let (peer, summary) = peers.iter().filter(knows_more).min_by_key(|(_, it)| it.coverage)?;
+            let (peer, summary) = peers.iter().filter(knows_more).min_by_key(|(_, summary)| summary.coverage)?;
             self.fetch = Some(Fetch { peer: *peer, summary: *summary, after: RowKey::default() });
             self.fetches += 1;
         }
-        self.fetch.map(|it| (it.peer, RecountMessage::Fetch { number: self.fetches, after: it.after }))
+
+        self.fetch.map(|fetch| (fetch.peer, RecountMessage::Fetch { number: self.fetches, after: fetch.after }))
     }
 
     /// Returns whether a peer's history is being read.
@@ -116,13 +122,14 @@ impl History {
 
     /// Returns whether a peer's history has been read since it stopped admitting requests.
     pub(crate) fn has_read_last(&self, peer: ReplicaId) -> bool {
-        self.read.get(&peer).is_some_and(|it| it.is_leaving)
+        self.read.get(&peer).is_some_and(|summary| summary.is_leaving)
     }
 
     /// Returns the reply to a peer's request.
     pub(crate) fn pages(&self, number: u64, mut after: RowKey) -> Vec<RecountMessage> {
         let later = self.rows.range((Bound::Excluded(after), Bound::Unbounded));
         let mut later = later.map(|(row, spent)| (*row, *spent)).peekable();
+
         let mut pages = Vec::new();
         let mut rest = Rest::Sent;
         while rest == Rest::Sent {
@@ -147,9 +154,17 @@ impl History {
         now: Timestamp,
     ) -> Option<RecountMessage> {
         let RecountMessage::Page { number, rest, after, rows } = page else { return None };
-        let fetch = self.fetch.as_mut().filter(|it| (it.peer, self.fetches, it.after) == (from, number, after))?;
+        let fetch = self.fetch.as_mut()?;
+        if fetch.peer != from || self.fetches != number || fetch.after != after {
+            return None;
+        }
+
         fetch.after = rows.last().map_or(after, |(row, _)| *row);
-        rows.into_iter().for_each(|(row, spent)| self.record(row, spent, now));
+        for (row, spent) in rows {
+            self.record(row, spent, now);
+        }
+
+        // Recording ends the fetch if the history is full.
         let Fetch { summary, after, .. } = self.fetch?;
         if rest == Rest::Nothing {
             self.coverage = self.coverage.min(summary.coverage);

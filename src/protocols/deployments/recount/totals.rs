@@ -51,7 +51,8 @@ impl History {
     /// Returns the recorded usage of a window of which this replica has no account.
     pub(crate) fn usage(&self, window: WindowKey) -> u64 {
         let totals = self.totals(window).filter(|total| *total != Total::UNRECORDED);
-        let bounds = totals.map(|it| it.used.saturating_add(self.used_by(window, |id| id.started() > it.newest)));
+        let bounds =
+            totals.map(|total| total.used.saturating_add(self.used_by(window, |id| id.started() > total.newest)));
         bounds.fold(self.used_by(window, |_| true), u64::max)
     }
 

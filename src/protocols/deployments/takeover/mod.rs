@@ -58,7 +58,7 @@ impl Takeover {
 
 impl Takeovers {
     pub(crate) fn get(&self, shape: Shape, window: Window) -> Takeover {
-        let known = self.by_shape.get(&shape).filter(|it| it.window_end == window.end());
+        let known = self.by_shape.get(&shape).filter(|takeover| takeover.window_end == window.end());
         known.copied().unwrap_or(Takeover { window_end: window.end(), ..Takeover::default() })
     }
 
@@ -78,6 +78,6 @@ impl Takeovers {
     }
 
     pub(crate) fn forget_ended(&mut self, now: Timestamp) {
-        self.by_shape.retain(|_, it| now < it.window_end);
+        self.by_shape.retain(|_, takeover| now < takeover.window_end);
     }
 }

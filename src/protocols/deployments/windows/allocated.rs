@@ -34,9 +34,11 @@ impl AllocatedPeriods {
     /// Records that this replica took its share of the period `slice`, which is a window or a part of one.
     pub(crate) fn record(&mut self, shape: Shape, enforced: bool, slice: Window, now: Timestamp) {
         if let Some(span) = self.0.iter_mut().find(|span| span.shape == shape && span.until == slice.start()) {
-            (span.enforced, span.until) = (enforced, slice.end());
+            span.enforced = enforced;
+            span.until = slice.end();
             return;
         }
+
         self.0.retain(|span| span.shape.expires_at(span.until) > now);
         self.0.push(Span { shape, enforced, from: slice.start(), until: slice.end() });
     }
@@ -44,7 +46,9 @@ impl AllocatedPeriods {
     /// Records, on the periods already taken under a quota, whether local requests are checked against it. This affects
     /// only [`Self::is_free`], not admission. `shape` identifies the quota regardless of its amount.
     pub(crate) fn set_enforced(&mut self, shape: Shape, enforced: bool) {
-        self.0.iter_mut().filter(|span| span.shape == shape).for_each(|span| span.enforced = enforced);
+        for span in self.0.iter_mut().filter(|span| span.shape == shape) {
+            span.enforced = enforced;
+        }
     }
 }
 

@@ -83,9 +83,12 @@ impl CvRDT for PeerRow {
         }
         if other.version > self.version {
             self.is_settled = other.is_settled;
-            (self.version, self.spendable) = (other.version, other.spendable);
-            (self.demand, self.typical) = (other.demand, other.typical);
+            self.version = other.version;
+            self.spendable = other.spendable;
+            self.demand = other.demand;
+            self.typical = other.typical;
         }
+
         self.reserved = self.reserved.max(other.reserved);
         self.refunded = self.refunded.max(other.refunded);
         self.changed = self.changed.max(other.changed);

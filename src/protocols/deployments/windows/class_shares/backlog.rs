@@ -6,7 +6,9 @@ use crate::quota::{ClassNo, Timestamp};
 impl ClassShares {
     /// Sets the expected usage of each class's requests that are queued here and may wait for a later window.
     pub(crate) fn set_queued(&mut self, queued: &[u64]) {
-        self.classes.iter_mut().zip(queued).for_each(|(class, queued)| class.queued = *queued);
+        for (class, queued) in self.classes.iter_mut().zip(queued) {
+            class.queued = *queued;
+        }
     }
 
     pub(crate) fn has_backlog(&self, now: Timestamp) -> bool {
@@ -44,15 +46,20 @@ impl ClassShares {
     pub(super) fn detect_backlogs(&mut self, used: &[i64], now: Timestamp) {
         let demands = self.classes.iter().enumerate().map(|(index, class)| {
             let asked = self.asked(number(index), used);
-            match class.has_queue() {
-                true if now < class.backlog_until => asked.max(class.term.asked),
-                true => asked,
-                false => asked.max(class.term.asked).saturating_mul(2),
+            if !class.has_queue() {
+                asked.max(class.term.asked).saturating_mul(2)
+            } else if now < class.backlog_until {
+                asked.max(class.term.asked)
+            } else {
+                asked
             }
         });
+
         if demands.fold(0, u64::saturating_add) > self.amount {
             let until = now.plus(self.release_step.length().max(SHORT_FOR));
-            self.classes.iter_mut().filter(|class| class.has_queue()).for_each(|class| class.backlog_until = until);
+            for class in self.classes.iter_mut().filter(|class| class.has_queue()) {
+                class.backlog_until = until;
+            }
         }
     }
 
@@ -61,9 +68,10 @@ impl ClassShares {
     pub(super) fn holds_weight(&self, class: ClassNo, used: &[i64], now: Timestamp) -> bool {
         let asks = |class: ClassNo| self.classes[usize::from(class.0)].term.asked > 0 || self.asked(class, used) > 0;
         // If the class has heavy hitters, only their entry grows. They would otherwise get none of the share.
-        let is_holder = match class.is_heavy() {
-            true => asks(class) || asks(ClassNo::from_index(class.index())),
-            false => asks(class) && !asks(class.heavy()),
+        let is_holder = if class.is_heavy() {
+            asks(class) || asks(ClassNo::from_index(class.index()))
+        } else {
+            asks(class) && !asks(class.heavy())
         };
         is_holder && self.is_beside_backlog(class, now)
     }

@@ -6,7 +6,7 @@
 //! Each class has two entries, one for its heaviest callers (heavy hitters) and one for the rest. The heavy hitters'
 //! entry is sized for the whole class, so the floor is stored there.
 
-use super::{ClassShares, ClassState, ONE_MILLION, number};
+use super::{ClassShares, ClassState, ONE_MILLION, WeightedSplit, number};
 use crate::protocols::deployments::peers::index::ReplicaIndex;
 use crate::quota::ClassNo;
 
@@ -21,6 +21,7 @@ impl ClassShares {
         if guarantees.iter().any(|guaranteed| *guaranteed > 0) && self.classes.len() < guarantees.len() {
             self.classes.resize(guarantees.len(), ClassState::default());
         }
+
         for (stake, guaranteed) in self.classes.iter_mut().zip(guarantees) {
             let carried = i128::from(stake.carried) * i128::from(*guaranteed.min(&stake.guaranteed));
             stake.carried = carried.checked_div(stake.guaranteed.into()).unwrap_or(0) as i64;
@@ -45,11 +46,13 @@ impl ClassShares {
     pub(crate) fn continue_floors(&mut self, previous: Option<&Self>, allocated: Option<u64>, used: &[i64]) {
         // In `sum` mode all replicas spend from one balance, and class shares cover the whole window from its start, so
         // there is no new share to add.
-        let allocated = allocated.filter(|_| !self.is_common);
+        let allocated = if self.is_common { None } else { allocated };
         if !self.has_guarantees() || previous.is_none() && allocated.is_none() {
             return;
         }
-        let (floors, share) = (previous.map_or_else(Vec::new, |previous| previous.floors(used)), self.share);
+
+        let floors = previous.map_or_else(Vec::new, |previous| previous.floors(used));
+        let share = self.share;
         self.carry(&floors, |stake, floor| {
             floor as i64 + stake.guaranteed_of(allocated.unwrap_or(0) as i64) - stake.guaranteed_of(share)
         });
@@ -78,12 +81,14 @@ impl ClassShares {
     /// `left` is the spendable balance, and may include the excess that `elastic` mode allows. `rights` is the part of
     /// `left` that this replica owns. Other classes' guarantees must be covered by `rights`, because only owned quota
     /// can be transferred to peers.
-    pub(crate) fn within_floors(&self, class: ClassNo, open: u64, (left, rights): (u64, u64), used: &[i64]) -> u64 {
+    pub(crate) fn within_floors(&self, class: ClassNo, open: u64, left: u64, rights: u64, used: &[i64]) -> u64 {
         let light = ClassNo::from_index(class.index());
         let own = self.floor(light, used);
         let others = self.floors(used).into_iter().fold(0, u64::saturating_add).saturating_sub(own);
         let own = if class.is_heavy() { own.saturating_sub(self.reserved(light, used)) } else { own };
-        open.min(if others > 0 { rights.saturating_sub(others) } else { left }).max(own.min(left))
+
+        let beside_others = if others > 0 { rights.saturating_sub(others) } else { left };
+        open.min(beside_others).max(own.min(left))
     }
 
     /// Records a transfer to a peer, so that the peer is told several times which class it is for. If that message were
@@ -108,10 +113,11 @@ impl ClassShares {
     /// Returns the fraction of the limit that classes split by weight, in millionths, and the total weight of those
     /// classes. A class whose guaranteed minimum exceeds what its weight would give it gets that minimum instead, and
     /// is left out of both results (water-filling).
-    pub(super) fn split_by_weight(&self, mut weights: u64) -> (u64, u64) {
+    pub(super) fn split_by_weight(&self, mut weights: u64) -> WeightedSplit {
         let weight = |stake: &ClassState| if stake.is_active { u64::from(stake.term.weight) } else { 0 };
         let mut guaranteed: Vec<&ClassState> =
             self.classes.iter().step_by(2).filter(|stake| stake.guaranteed > 0).collect();
+
         let mut rest = ONE_MILLION;
         while let Some(index) = guaranteed
             .iter()
@@ -121,7 +127,7 @@ impl ClassShares {
             rest = rest.saturating_sub(stake.guaranteed);
             weights -= weight(stake);
         }
-        (rest, weights)
+        WeightedSplit { rest, weights }
     }
 
     fn floor(&self, light: ClassNo, used: &[i64]) -> u64 {

@@ -60,6 +60,15 @@ pub(crate) struct ClassShares {
 /// Sort key for classes that compete for free quota. The smallest is served first.
 pub(crate) type SortKey = (bool, u64, bool);
 
+/// The part of a limit that remains after the guarantees that exceed their classes' shares by weight.
+#[derive(Clone, Copy)]
+struct WeightedSplit {
+    /// That part, in millionths of the limit.
+    rest: u64,
+    /// The total weight of the classes that split it.
+    weights: u64,
+}
+
 /// A class's weight and recent demand, from which its share of a window is computed.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ClassDemand {
@@ -186,10 +195,12 @@ impl ClassShares {
 
     /// Follows a change of the window's amount. A larger share arrives separately, with its rights.
     pub(crate) fn resize(&mut self, from: u64, to: u64) {
-        let shrunk = |it: i64| (i128::from(it) * i128::from(to.min(from)) / i128::from(from)) as i64;
+        let shrunk = |amount: i64| (i128::from(amount) * i128::from(to.min(from)) / i128::from(from)) as i64;
         self.amount = ((u128::from(self.amount) * u128::from(to) / u128::from(from)) as u64).max(1);
         self.share = shrunk(self.share);
-        self.classes.iter_mut().for_each(|class| class.carried = shrunk(class.carried));
+        for class in &mut self.classes {
+            class.carried = shrunk(class.carried);
+        }
     }
 
     /// Switches to one common balance for all replicas, as in `sum` mode, where each may spend whatever no other has
@@ -218,7 +229,9 @@ impl ClassShares {
         if let Some(stake) = self.classes.get_mut(usize::from(class.0)) {
             stake.rejected = stake.rejected.saturating_add(rejected);
             stake.asked_at = now;
-            stake.short_at = if is_short { Some(now) } else { stake.short_at };
+            if is_short {
+                stake.short_at = Some(now);
+            }
         }
     }
 
@@ -228,21 +241,27 @@ impl ClassShares {
         if report.version <= known.version {
             return;
         }
+
         let handed = if report.handed == ClassTransfer::default() { known.handed.clone() } else { report.handed };
         let before = std::mem::replace(known, PeerReport { handed: handed.clone(), ..report });
+
         // Update the totals over all peers by the difference from this peer's previous report. Admission under the lock
         // (the slow path) reads these totals, and should not have to add up hundreds of reports.
         self.share += handed.share as i64 - before.handed.share as i64;
         for (index, stake) in self.classes.iter_mut().enumerate() {
             let class = number(index);
-            let of = |handed: &ClassTransfer| handed.taken.get(&class).copied().unwrap_or(0);
-            let [now, then] = [&known.uses, &before.uses].map(|uses| uses.get(&class).copied().unwrap_or_default());
-            stake.moved += of(&handed) - of(&before.handed);
-            stake.used_by_peers = stake.used_by_peers.saturating_sub(then.used).saturating_add(now.used);
-            stake.asked_of_peers = stake.asked_of_peers.saturating_sub(then.asked).saturating_add(now.asked);
+            let taken = |handed: &ClassTransfer| handed.taken.get(&class).copied().unwrap_or(0);
+            let latest = known.uses.get(&class).copied().unwrap_or_default();
+            let earlier = before.uses.get(&class).copied().unwrap_or_default();
+
+            stake.moved += taken(&handed) - taken(&before.handed);
+            stake.used_by_peers = stake.used_by_peers.saturating_sub(earlier.used).saturating_add(latest.used);
+            stake.asked_of_peers = stake.asked_of_peers.saturating_sub(earlier.asked).saturating_add(latest.asked);
             stake.queues_at_peers =
-                (stake.queues_at_peers + u32::from(now.has_queue)).saturating_sub(then.has_queue.into());
-            stake.short_at_peers = if now.is_short { Some(known.at) } else { stake.short_at_peers };
+                (stake.queues_at_peers + u32::from(latest.has_queue)).saturating_sub(earlier.has_queue.into());
+            if latest.is_short {
+                stake.short_at_peers = Some(known.at);
+            }
         }
     }
 
@@ -266,11 +285,13 @@ impl ClassShares {
             }
         }
         let split = self.split_by_weight(weights);
+
         let length_ms = self.release_step.length().as_millis().max(1);
         let passed = (now.since(self.release_step.start()).as_millis() * u128::from(ONE_MILLION) / length_ms) as u64;
         let total = (0..self.classes.len()).map(|index| self.used(number(index), used)).fold(0, u64::saturating_add);
         let lends_all = passed >= LENDS_ALL_FROM && total < self.amount.div_ceil(2);
         self.detect_backlogs(used, now);
+
         for index in 0..self.classes.len() {
             // Each class has two entries: one for its heaviest callers (heavy hitters) and one for its other callers.
             // The heavy entry is sized from the usage and demand of the whole class. The other entry is sized from its
@@ -282,14 +303,20 @@ impl ClassShares {
             let asked = all.map(|index| self.classes[index].term.asked).sum();
             let holds_weight = self.holds_weight(number(index), used, now);
             let part = self.part_for(if holds_weight { self.amount } else { asked }, index, split);
+
             let stake = &mut self.classes[index];
             stake.part = part;
             let whole = u128::from(stake.part) * u128::from(self.amount) / u128::from(ONE_MILLION);
             let in_time = (used_by_all * u128::from(ONE_MILLION)).checked_div(whole).unwrap_or(0);
-            stake.lent = stake.lent.max(u128::from(passed).saturating_sub(in_time).min(u128::from(ONE_MILLION)) as u64);
+            let behind = u128::from(passed).saturating_sub(in_time).min(u128::from(ONE_MILLION)) as u64;
+            stake.lent = stake.lent.max(behind);
+
             let used_here = used.get(index).copied().unwrap_or(0);
-            stake.asked_at = if used_here > stake.seen { now } else { stake.asked_at };
+            if used_here > stake.seen {
+                stake.asked_at = now;
+            }
             stake.seen = used_here;
+
             let unlent = whole * u128::from(ONE_MILLION - stake.lent) / u128::from(ONE_MILLION);
             // Without the class's earlier demand, as in a replica that has just joined, its share is unknown.
             let left = if asked == 0 { u64::MAX } else { unlent.saturating_sub(used_by_all) as u64 };
@@ -301,15 +328,21 @@ impl ClassShares {
     /// keeps at most what is `left` of its share in the whole fleet. After 1/6 of the window it keeps none of that quota,
     /// unless a backlog would take it: the peers no longer hold it for the class.
     fn release_received(&mut self, class: ClassNo, left: u64, used: &[i64], now: Timestamp) {
-        let (index, received) = (usize::from(class.0), -self.taken(class, used));
+        let index = usize::from(class.0);
+        let received = -self.taken(class, used);
         if received <= 0 || self.classes[index].guaranteed > 0 {
             return;
         }
-        let released = match now.since(self.classes[index].asked_at) {
-            idle if idle >= self.release_step.length() / 6 && !self.is_beside_backlog(class, now) => received,
-            idle if idle >= SHORT_FOR => self.reserved(class, used).saturating_sub(left).min(received as u64) as i64,
-            _ => 0,
+
+        let idle = now.since(self.classes[index].asked_at);
+        let released = if idle >= self.release_step.length() / 6 && !self.is_beside_backlog(class, now) {
+            received
+        } else if idle >= SHORT_FOR {
+            self.reserved(class, used).saturating_sub(left).min(received as u64) as i64
+        } else {
+            0
         };
+
         self.classes[index].forgiven -= released;
     }
 
@@ -318,9 +351,9 @@ impl ClassShares {
     ///
     /// Each class has two entries. The one for its heaviest callers is sized for the whole class, so it gets at least
     /// the class's guarantee.
-    fn part_for(&self, asked: u64, index: usize, (rest, weights): (u64, u64)) -> u64 {
+    fn part_for(&self, asked: u64, index: usize, split: WeightedSplit) -> u64 {
         let ClassState { term, guaranteed, .. } = self.classes[index];
-        let by_weight = (u64::from(term.weight) * rest).checked_div(weights).unwrap_or(0).max(guaranteed);
+        let by_weight = (u64::from(term.weight) * split.rest).checked_div(split.weights).unwrap_or(0).max(guaranteed);
         let asked = u128::from(asked) * 5 / 4 * u128::from(ONE_MILLION) / u128::from(self.amount);
         let least = if number(index).is_heavy() { guaranteed } else { 0 };
         by_weight.min(asked.min(u128::from(ONE_MILLION)) as u64).max(least)
@@ -329,11 +362,13 @@ impl ClassShares {
     /// Returns how much of this replica's quota is still set aside for a class.
     pub(crate) fn reserved(&self, class: ClassNo, used: &[i64]) -> u64 {
         let Some(stake) = self.classes.get(usize::from(class.0)) else { return 0 };
+
         let whole = i128::from(ONE_MILLION);
         let left =
             i128::from(self.share) * i128::from(stake.part) * i128::from(ONE_MILLION - stake.lent) / whole / whole;
         let is_floored = class.is_heavy() && stake.guaranteed > 0;
         let left = if is_floored { left.max(stake.guaranteed_of(self.share).into()) } else { left };
+
         let light = ClassNo::from_index(class.index());
         let before = if class.is_heavy() { self.taken(light, used) + self.reserved(light, used) as i64 } else { 0 };
         (left - i128::from(self.taken(class, used)) - i128::from(before)).clamp(0, i128::from(u64::MAX)) as u64
@@ -366,6 +401,7 @@ impl ClassShares {
             0 => amount,
             all => (u128::from(amount) * u128::from(weight(class)) / u128::from(all)) as u64,
         };
+
         let stake = self.classes.get(usize::from(class.0));
         by_weight.max(stake.map_or(0, |stake| stake.guaranteed_of(amount as i64) as u64))
     }
@@ -377,6 +413,7 @@ impl ClassShares {
         let earlier = |class: ClassNo| self.classes.get(usize::from(class.0)).map_or(0, |stake| stake.used_earlier);
         let all = [ClassNo::from_index(class.index()), class.heavy()];
         let all = all.map(|class| u128::from(self.used(class, used)) + u128::from(earlier(class)));
+
         let used = all.into_iter().sum::<u128>() * u128::from(ONE_MILLION) / u128::from(self.amount);
         (weight == 0, (used as u64).checked_div(weight).unwrap_or(0), class.is_heavy())
     }
@@ -408,7 +445,8 @@ impl ClassShares {
         let lendable =
             ONE_MILLION.saturating_sub((stake.guaranteed * ONE_MILLION).checked_div(stake.part).unwrap_or(0));
         let lent = stake.lent.min(lendable);
-        ((u128::from(self.amount) * u128::from(stake.part) / u128::from(ONE_MILLION)) as u64, lent * 100 / ONE_MILLION)
+        let share = (u128::from(self.amount) * u128::from(stake.part) / u128::from(ONE_MILLION)) as u64;
+        (share, lent * 100 / ONE_MILLION)
     }
 
     /// Records a transfer of quota that a peer requested for a class.
@@ -425,9 +463,10 @@ impl ClassShares {
     /// Records that this leaving replica transferred `part` of its remaining quota (`whole`) to a peer. The same
     /// proportion of its share, and of what each class has taken of it, moves to the peer too.
     pub(crate) fn hand_over(&mut self, peer: ReplicaIndex, part: u64, whole: u64, used: &[i64]) {
-        let of = |amount: i64| (i128::from(amount) * i128::from(part) / i128::from(whole.max(1))) as i64;
-        let share = of(self.share.max(0)) as u64;
-        let taken: Vec<i64> = (0..self.classes.len()).map(|index| of(self.taken(number(index), used))).collect();
+        let part_of = |amount: i64| (i128::from(amount) * i128::from(part) / i128::from(whole.max(1))) as i64;
+        let share = part_of(self.share.max(0)) as u64;
+        let taken: Vec<i64> = (0..self.classes.len()).map(|index| part_of(self.taken(number(index), used))).collect();
+
         let handed = self.handed.entry(peer).or_default();
         handed.share += share;
         self.share -= share as i64;
@@ -435,6 +474,7 @@ impl ClassShares {
             *handed.taken.entry(number(index)).or_default() += taken;
             self.classes[index].moved -= taken;
         }
+
         self.record_transfer(peer);
     }
 
@@ -451,9 +491,9 @@ impl ClassShares {
         if self.is_common {
             return (self.used(class, used).min(i64::MAX as u64) as i64).saturating_sub(stake.carried);
         }
-        used.get(usize::from(class.0)).map_or(0, |used| used - stake.before) + stake.moved
-            - stake.forgiven
-            - stake.carried
+
+        let used_in_step = used.get(usize::from(class.0)).map_or(0, |used| used - stake.before);
+        used_in_step + stake.moved - stake.forgiven - stake.carried
     }
 
     fn is_short(&self, class: ClassNo, now: Timestamp) -> bool {
