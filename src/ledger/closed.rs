@@ -41,8 +41,9 @@ impl Ledger {
     /// Returns the lasting losses and pending amounts of windows of over a minute.
     #[cfg(feature = "pod")]
     pub(crate) fn unusable(&self, now: Timestamp) -> Vec<Unusable> {
-        let lasting = self.closed_log.findings.values().filter(|it| it.checks >= CHECKS && now < it.latest.until);
-        lasting.map(|it| it.latest.clone()).collect()
+        let findings = self.closed_log.findings.values();
+        let lasting = findings.filter(|finding| finding.checks >= CHECKS && now < finding.latest.until);
+        lasting.map(|finding| finding.latest.clone()).collect()
     }
 
     /// Logs each problem once. The first check leaves peers time to report their quota to a new replica.
@@ -52,32 +53,43 @@ impl Ledger {
         if has_joined && log.next_check.is_none() {
             self.deployments.open_restored(&mut self.fleet, now);
         }
-        if !has_joined || now < *log.next_check.get_or_insert(now.plus(CHECK_EVERY)) {
+
+        if !has_joined {
+            return;
+        }
+        let next_check = *log.next_check.get_or_insert(now.plus(CHECK_EVERY));
+        if now < next_check {
             return;
         }
         log.next_check = Some(now.plus(CHECK_EVERY));
+
         log.logged.retain(|(_, until)| now < *until);
         for closed in self.deployments.closed(&self.fleet, now) {
             if log.logged.insert((closed.limit.clone(), closed.until)) {
                 self.fleet.notes.add(Note::WindowClosed { problem: closed.describe() });
             }
         }
+
         let mut before = std::mem::take(&mut log.findings);
         if self.fleet.roster.end().is_some() {
             return;
         }
+
         for latest in self.deployments.unusable(&self.fleet, now) {
             let key = (latest.limit.clone(), latest.quota, latest.kind);
             let mut finding = Finding { latest, checks: 1, checks_of_cause: 1, logged: None };
             if let Some(known) = before.remove(&key) {
                 finding.checks += known.checks;
-                finding.checks_of_cause +=
-                    if known.latest.cause == finding.latest.cause { known.checks_of_cause } else { 0 };
+                if known.latest.cause == finding.latest.cause {
+                    finding.checks_of_cause += known.checks_of_cause;
+                }
                 finding.logged = known.logged;
             }
-            let is_closed = log.logged.range((key.0.clone(), now)..=(key.0.clone(), Timestamp::NEVER)).next().is_some();
-            if finding.checks_of_cause >= CHECKS && !is_closed && finding.logged.as_ref() != Some(&finding.latest.cause)
-            {
+
+            let limit = &finding.latest.limit;
+            let is_closed = log.logged.range((limit.clone(), now)..=(limit.clone(), Timestamp::NEVER)).next().is_some();
+            let is_logged = finding.logged.as_ref() == Some(&finding.latest.cause);
+            if finding.checks_of_cause >= CHECKS && !is_closed && !is_logged {
                 finding.logged = Some(finding.latest.cause.clone());
                 self.fleet.notes.add(Note::QuotaUnusable { problem: finding.latest.describe(now) });
             }

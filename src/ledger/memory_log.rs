@@ -16,7 +16,9 @@ impl MemoryLog {
     /// Restores the rows to a ledger that is not in use yet, and has it list its later changes.
     pub fn open(&self, ledger: &mut Ledger, now: Timestamp) {
         ledger.usage.restore_share(&self.share);
-        self.records.iter().for_each(|record| ledger.usage.restore(*record, now));
+        for record in &self.records {
+            ledger.usage.restore(*record, now);
+        }
         ledger.usage.enable_log();
     }
 

@@ -57,10 +57,11 @@ impl Ledger {
         if now.since(self.fleet.roster.me().started()) >= STARTUP_WAIT || !self.mailbox.has_caller_limits() {
             return false;
         }
+
         let mut peers = self.fleet.roster.peers().map(|(id, _)| id).filter(|id| self.fleet.is_reachable(*id, now));
         peers.any(|id| match self.mailbox.is_supported_by(id) {
             None => true,
-            Some(reads) => reads && !self.mailbox.has_reported_takeovers(id),
+            Some(is_supported) => is_supported && !self.mailbox.has_reported_takeovers(id),
         })
     }
 
@@ -73,6 +74,7 @@ impl Ledger {
         // The snapshot fixes the members of these windows. Persist that before any share of them can be spent, so that
         // a restarted process does not take the same shares again.
         self.deployments.store_frozen(&mut self.fleet, fleet.frozen(), now);
+
         fleet.set_contacts(
             |id| match self.mailbox.is_supported_by(id) {
                 Some(false) => None,
@@ -84,6 +86,7 @@ impl Ledger {
             },
             self.mailbox.handoff_targets(),
         );
+
         fleet.round_trip = self.fleet.slowest_link(now);
         fleet.inherit(Arc::clone(self.mailbox.seats()), self.mailbox.leaving().cloned());
         fleet
@@ -94,6 +97,7 @@ impl Ledger {
     pub(super) fn begin_departure(&mut self, now: Timestamp) {
         let is_new = self.fleet.roster.end().is_none();
         self.deployments.schedule_departure(&mut self.fleet, now);
+
         if is_new && self.mailbox.has_caller_limits() {
             let members = self.fleet.roster.everybody().map(|(id, ..)| id);
             for id in Vec::from_iter(members.filter(|id| self.fleet.is_reachable(*id, now))) {
@@ -110,30 +114,39 @@ impl Ledger {
         if self.mailbox.has_handed_over() {
             return;
         }
+
         if self.mailbox.leaving().is_none() {
             if self.mailbox.is_handoff_postponed(now) {
                 return;
             }
+
             let peers = self.fleet.roster.peers().map(|(id, _)| id);
             let target = peers
                 .filter(|id| self.mailbox.is_supported_by(*id) == Some(true) && self.fleet.is_reachable(*id, now))
                 .max();
-            let Some(target) = target.filter(|_| self.mailbox.takes_part()) else {
-                self.mailbox.set_handed_over(true); // There is no peer to hand off to.
-                return;
+            let target = match target {
+                Some(target) if self.mailbox.takes_part() => target,
+                _ => {
+                    self.mailbox.set_handed_over(true); // There is no peer to hand off to.
+                    return;
+                }
             };
+
             let oldest = self.mailbox.current_starts(now).min().unwrap_or(now);
             let fleet = self.snapshot(Timestamp::ZERO, now);
             self.mailbox.leave(fleet.leave_to(target, oldest));
         }
+
         let Some(leaving) = self.mailbox.leaving().cloned() else { return };
         let target = leaving.target;
         if !self.fleet.is_reachable(target, now) {
             self.mailbox.set_handed_over(true); // Give up, because a handoff never switches to another peer.
             return;
         }
-        let seats = leaving.assignments.iter().map(|assignment| Arc::clone(&assignment.seat));
-        seats.for_each(|seat| self.fleet.send(Target::Replica(target), Message::Seat(seat)));
+
+        for assignment in &leaving.assignments {
+            self.fleet.send(Target::Replica(target), Message::Seat(Arc::clone(&assignment.seat)));
+        }
         self.mailbox.schedule_wakeup(Some(now));
     }
 
@@ -155,9 +168,11 @@ impl Ledger {
         if departed.contains(&from) && !self.fleet.roster.is_leaving() {
             self.fleet.send(Target::Replica(from), Message::Heir(self.takeovers()));
         }
+
         if !self.fleet.roster.is_gone(from) {
-            let known = departed.iter().filter(|id| **id != from && self.fleet.roster.knows(**id));
-            known.for_each(|id| self.mailbox.set_handoff_target(*id, from));
+            for id in departed.iter().filter(|id| **id != from && self.fleet.roster.knows(**id)) {
+                self.mailbox.set_handoff_target(*id, from);
+            }
         }
     }
 
@@ -171,12 +186,13 @@ impl Ledger {
     pub(crate) fn announce_takeovers(&mut self, now: Timestamp) {
         self.mailbox.drop_seats(now);
         self.mailbox.retain_known(|id| self.fleet.roster.knows(id));
+
         let ticks = (TAKEOVER_REPEAT.as_millis() / self.fleet.time.interval.as_millis().max(1)).max(1);
         let is_due = self.fleet.time.ticks.is_multiple_of(ticks as u64) && !self.fleet.roster.is_leaving();
         let asks = is_due && self.awaits_peer_details(now);
         if asks || (is_due && !self.mailbox.seats().is_empty()) {
-            let of = self.takeovers().into_iter().chain(asks.then_some(self.fleet.roster.me()));
-            self.fleet.send(Target::Everyone, Message::Heir(of.collect()));
+            let ids = self.takeovers().into_iter().chain(asks.then_some(self.fleet.roster.me()));
+            self.fleet.send(Target::Everyone, Message::Heir(ids.collect()));
         }
     }
 
@@ -224,7 +240,9 @@ impl Ledger {
     /// Queues updates about per-caller quota. Each is sent together with the next update to the same replica, or at the
     /// next tick, because sending it in its own datagram would take five times as many bytes.
     pub(crate) fn queue_caller_updates(&mut self, totals: Vec<(ReplicaId, CallerUpdate)>) {
-        totals.into_iter().for_each(|(to, totals)| self.mailbox.delay(to, totals));
+        for (to, update) in totals {
+            self.mailbox.delay(to, update);
+        }
     }
 
     /// Sends updates on per-caller limits to peers, and schedules the limiter to process the requests that wait for
@@ -234,9 +252,9 @@ impl Ledger {
         totals: Vec<(ReplicaId, CallerUpdate)>,
         due: Option<Timestamp>,
     ) -> bool {
-        for (to, totals) in totals {
-            for totals in self.mailbox.take_delayed(to).into_iter().chain([totals]) {
-                self.fleet.send(Target::Replica(to), Message::Totals(totals));
+        for (to, latest) in totals {
+            for update in self.mailbox.take_delayed(to).into_iter().chain([latest]) {
+                self.fleet.send(Target::Replica(to), Message::Totals(update));
             }
         }
         self.mailbox.schedule_wakeup(due)

@@ -29,23 +29,24 @@ pub(crate) struct SiteStatus {
 impl Ledger {
     /// Returns the sites, or nothing unless there are several names.
     pub(crate) fn sites(&self, now: Timestamp) -> Vec<SiteStatus> {
-        let (fleet, sharing) = (&self.fleet, Vec::from_iter(self.fleet.roster.sharing_peers()));
-        let unplaced = fleet
-            .roster
-            .peers()
-            .filter(|(id, it)| !fleet.is_reachable(*id, now) && !fleet.roster.is_placed(it.addr))
-            .count();
-        let hears_unplaced =
-            fleet.roster.peers().any(|(id, it)| !fleet.roster.is_placed(it.addr) && fleet.is_heard_by_peer(id, now));
+        let fleet = &self.fleet;
+        let sharing = Vec::from_iter(fleet.roster.sharing_peers());
+
+        let unplaced_peers = || fleet.roster.peers().filter(|(_, endpoint)| !fleet.roster.is_placed(endpoint.addr));
+        let unplaced = unplaced_peers().filter(|(id, _)| !fleet.is_reachable(*id, now)).count();
+        let hears_unplaced = unplaced_peers().any(|(id, _)| fleet.is_heard_by_peer(id, now));
+
         let status = |Site { answer, addresses }: &Site| {
             let members = fleet.roster.peers().filter(|(_, endpoint)| addresses.contains(&endpoint.addr));
             let (reached, silent): (Vec<_>, Vec<_>) = members.partition(|(id, _)| fleet.is_reachable(*id, now));
             let own = Some(fleet.roster.endpoint()).filter(|own| addresses.contains(&own.addr));
+            let reachable = reached.iter().map(|(_, endpoint)| *endpoint).chain(own);
+
             SiteStatus {
                 answer: answer.clone(),
                 addresses: addresses.iter().copied().collect(),
-                reachable: reached.iter().map(|(_, it)| *it).chain(own).map(|it| it.node.to_string()).collect(),
-                unreachable: silent.iter().map(|(_, it)| it.node.to_string()).collect(),
+                reachable: reachable.map(|endpoint| endpoint.node.to_string()).collect(),
+                unreachable: silent.iter().map(|(_, endpoint)| endpoint.node.to_string()).collect(),
                 is_reclaimed: silent.iter().all(|(id, _)| !sharing.contains(id)),
                 takes_over_slots: fleet.roster.allows_takeover(),
                 is_heard: silent.iter().any(|(id, _)| fleet.is_heard_by_peer(*id, now))

@@ -138,22 +138,13 @@ impl Ledger {
     /// Idle quotas are not visited.
     pub fn in_use(&self, now: Timestamp) -> Vec<(Arc<str>, Quota, u64, u64)> {
         let now = self.fleet.time.now.max(now);
-        let configured = self
-            .deployments
-            .limits
-            .active
-            .iter()
-            .filter(|key| self.deployments.limits[self.deployments.limits.keys[**key].limit].configured);
-        let usage = configured.map(|&key| {
-            let state = &self.deployments.limits.keys[key];
-            let window = self.deployments.limits.keys[key].window_at(now);
+        let limits = &self.deployments.limits;
+
+        let states = limits.active.iter().map(|key| &limits.keys[*key]);
+        let usage = states.filter(|state| limits[state.limit].configured).map(|state| {
+            let window = state.window_at(now);
             let quota = state.version_at(window.start()).quota;
-            (
-                self.deployments.limits[state.limit].name.clone(),
-                quota,
-                self.deployments.limits.keys[key].used_in(window),
-                quota.slices().max_spendable(),
-            )
+            (limits[state.limit].name.clone(), quota, state.used_in(window), quota.slices().max_spendable())
         });
         usage.collect()
     }
@@ -164,6 +155,20 @@ impl Ledger {
         let now = self.fleet.time.now.max(now);
         let endpoint = self.fleet.roster.endpoint();
         let attached = self.fleet.roster.directory() != Directory::Alone;
+
+        let peers = self.fleet.roster.everybody().map(|(id, endpoint, gone)| {
+            let peer = self.fleet.peers.get(id);
+            PeerStatus {
+                id,
+                node: endpoint.node.to_string(),
+                addr: endpoint.addr,
+                reachable: gone.is_none() && self.fleet.is_reachable(id, now),
+                staleness: peer.map(|peer| now.since(peer.last_seen)),
+                skew_ms: peer.map(|peer| self.fleet.clocks.machine_skew_ms(id, endpoint.addr, peer.skew_ms)),
+                gone,
+            }
+        });
+
         Status {
             replica: self.fleet.roster.me(),
             node: endpoint.node.to_string(),
@@ -176,23 +181,7 @@ impl Ledger {
             silent: self.silent(clock),
             declared_gone: self.fleet.roster.is_declared_gone(),
             clock_behind: self.fleet.clocks.confirmed_step_back().unwrap_or(self.fleet.time.behind(clock)),
-            peers: self
-                .fleet
-                .roster
-                .everybody()
-                .map(|(id, endpoint, gone)| {
-                    let peer = self.fleet.peers.get(id);
-                    PeerStatus {
-                        id,
-                        node: endpoint.node.to_string(),
-                        addr: endpoint.addr,
-                        reachable: gone.is_none() && self.fleet.is_reachable(id, now),
-                        staleness: peer.map(|peer| now.since(peer.last_seen)),
-                        skew_ms: peer.map(|peer| self.fleet.clocks.machine_skew_ms(id, endpoint.addr, peer.skew_ms)),
-                        gone,
-                    }
-                })
-                .collect(),
+            peers: peers.collect(),
             limits: Vec::new(),
             held: self.deployments.limits.held(),
             ignored: Ignored {
@@ -241,22 +230,28 @@ impl Ledger {
     /// current clock reading, even if it has stepped back.
     pub fn blocked(&self, clock: Timestamp) -> Vec<Blocked> {
         let mut blocked = self.fleet.roster.blocked();
-        blocked.iter_mut().for_each(|block| self.fleet.roster.explain_silence(block, self.fleet.time.now));
+        for block in &mut blocked {
+            self.fleet.roster.explain_silence(block, self.fleet.time.now);
+        }
+
         if let Some(problem) = &self.discovery_problem {
             // The roster may already report that there is no discovery result. Replace that problem with the lookup's
             // own error, which is more specific.
             blocked.retain(|other| other.who != problem.who);
             blocked.insert(0, problem.clone());
         }
+
         blocked.extend(self.fleet.roster.fenced(self.fleet.time.now));
         blocked.extend(self.one_way_failure(clock));
         blocked.extend(self.usage_blocked(self.fleet.time.now));
         let behind = self.fleet.time.behind(clock);
         blocked.extend((behind > 2 * EPSILON).then(|| Blocked::clock_stepped_back(self.fleet.roster.me(), behind)));
+
         for block in &mut blocked {
             if ReplicaId::parse(&block.who).is_some_and(|id| self.fleet.is_heard_by_peer(id, self.fleet.time.now)) {
                 block.add_heard_by_peer();
             }
+
             let addr = block.who.parse().ok();
             let addr = addr.or_else(|| self.address_of(ReplicaId::parse(&block.who)?));
             if let Some(why) = addr.and_then(|addr| self.fleet.peers.why_rejected(addr)) {
@@ -265,6 +260,7 @@ impl Ledger {
                 self.fleet.explain_skew(block, addr);
             }
         }
+
         blocked.extend(self.fleet.clock_problems());
         blocked
     }
@@ -274,11 +270,12 @@ impl Ledger {
         let now = self.fleet.time.now.max(clock);
         let peers = self.fleet.roster.peers().filter_map(|(id, _)| self.fleet.peers.get(id));
         let heard: Vec<_> = peers.filter(|peer| now.since(peer.last_seen) < UNREACHABLE_AFTER).collect();
+
         // A peer confirms receipt by echoing the send time of our latest frame. That is a raw clock reading, which may
         // step back, so compare it with the raw `clock`.
         let unheard_for = heard.iter().map(|peer| clock.min(now).since(peer.echo)).min()?;
-        let ever = heard.iter().any(|peer| peer.echo > Timestamp::ZERO);
-        (ever && unheard_for >= UNREACHABLE_AFTER).then(|| {
+        let has_ever_echoed = heard.iter().any(|peer| peer.echo > Timestamp::ZERO);
+        (has_ever_echoed && unheard_for >= UNREACHABLE_AFTER).then(|| {
             Blocked::outgoing_lost(self.fleet.roster.me(), self.fleet.roster.endpoint(), heard.len(), unheard_for)
         })
     }
@@ -287,30 +284,29 @@ impl Ledger {
     /// unavailable.
     pub fn silent(&self, clock: Timestamp) -> Vec<Blocked> {
         let now = self.fleet.time.now.max(clock);
-        let peers = self.fleet.roster.peers().filter(|(id, _)| !self.fleet.is_reachable(*id, now));
-        let silent = peers.filter_map(|(id, endpoint)| {
+        let mut problems = Vec::new();
+        for (id, endpoint) in self.fleet.roster.peers().filter(|(id, _)| !self.fleet.is_reachable(*id, now)) {
             let peer = self.fleet.peers.get(id).copied().unwrap_or_default();
-            // Skip a peer that has never sent anything. `Roster::blocked` reports those.
             let unheard = now.since(peer.last_seen);
             let unechoed = clock.min(now).since(peer.echo);
-            let heard = peer.contact.is_some();
-            let silent = heard && unheard.max(unechoed) >= UNREACHABLE_AFTER;
-            silent.then(|| {
-                let mut silent =
-                    Blocked::unreachable_peer(id, endpoint, unheard, unechoed, self.fleet.roster.directory());
-                self.fleet.roster.explain_silence(&mut silent, now);
-                if self.fleet.is_heard_by_peer(id, now) {
-                    silent.add_heard_by_peer();
-                }
-                if let Some(why) = self.fleet.peers.why_rejected(endpoint.addr) {
-                    silent.add_dropped_frames(why);
-                } else {
-                    self.fleet.explain_skew(&mut silent, endpoint.addr);
-                }
-                silent
-            })
-        });
-        silent.collect()
+            // Skip a peer that has never sent anything. `Roster::blocked` reports those.
+            if peer.contact.is_none() || unheard.max(unechoed) < UNREACHABLE_AFTER {
+                continue;
+            }
+
+            let mut problem = Blocked::unreachable_peer(id, endpoint, unheard, unechoed, self.fleet.roster.directory());
+            self.fleet.roster.explain_silence(&mut problem, now);
+            if self.fleet.is_heard_by_peer(id, now) {
+                problem.add_heard_by_peer();
+            }
+            if let Some(why) = self.fleet.peers.why_rejected(endpoint.addr) {
+                problem.add_dropped_frames(why);
+            } else {
+                self.fleet.explain_skew(&mut problem, endpoint.addr);
+            }
+            problems.push(problem);
+        }
+        problems
     }
 
     /// Returns whether this replica is ready for traffic: it has joined or is standalone. One that cannot join within
@@ -350,11 +346,8 @@ impl Ledger {
     pub fn standings(&self, limit: &str, now: Timestamp) -> Vec<Standing> {
         let now = self.fleet.time.now.max(now);
         let Some(limit) = self.deployments.limits.number_of(LimitId::of(limit)) else { return Vec::new() };
-        self.deployments
-            .limits
-            .in_force(limit, now)
-            .map(|key| self.deployments.reported_status(&self.fleet, key, now))
-            .collect()
+        let keys = self.deployments.limits.in_force(limit, now);
+        keys.map(|key| self.deployments.reported_status(&self.fleet, key, now)).collect()
     }
 
     /// Like [`Ledger::standings`], but with a bucket's recent usage instead of its level.
@@ -399,6 +392,7 @@ impl Ledger {
         let quota = state.version_at(window.start()).quota;
         let account = state.open.get(&window.number());
         let bound = mode.overshoot_bound(quota, self.deployments.replicas_in(&self.fleet, account, window))?;
+
         let expected = match mode {
             Mode::Sum { .. } => self.deployments.expected_sum_overshoot(&self.fleet, key, window, now),
             // In the other modes, expect to exceed the limit by what replicas have overspent and no transfer has
