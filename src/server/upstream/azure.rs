@@ -23,19 +23,35 @@ pub(super) fn resource_path(to: &Deployment, client_path: &str, endpoint: &str, 
     if base.split('/').any(|segment| matches!(segment, "openai" | "v1" | "models" | "anthropic")) {
         return None;
     }
+
     let prefix = client_path.trim_end_matches('/').strip_suffix(endpoint.trim_end_matches('/'))?;
     // The client's base URL may name a model.
-    let prefix = prefix.strip_prefix("/v1/deployments/").map_or(prefix, |it| it.trim_start_matches(|char| char != '/'));
-    let may_be_azure = || to.access.is_passthrough && to.has_family(ApiFamily::Azure).is_none();
-    let api = match prefix.split_once("/openai").filter(|_| to.is_azure() || may_be_azure()) {
-        Some((_, "/v1")) => "/openai/v1".to_owned(),
-        Some(_) => match model.filter(|model| !is_account_level(endpoint) && !matches!(*model, "." | "..")) {
-            Some(model) => format!("/openai/deployments/{}", utf8_percent_encode(model, NAME)),
-            None => "/openai".to_owned(),
-        },
-        None if to.upstream.path() != "/" || !to.has_azure_host() => return None,
-        None if endpoint.starts_with("/messages") => "/anthropic/v1".to_owned(),
-        None => "/openai/v1".to_owned(),
+    let prefix = match prefix.strip_prefix("/v1/deployments/") {
+        Some(from_model) => from_model.trim_start_matches(|char| char != '/'),
+        None => prefix,
     };
+
+    let may_be_azure = || to.access.is_passthrough && to.has_family(ApiFamily::Azure).is_none();
+    let api = if let Some((_, after_openai)) = prefix.split_once("/openai")
+        && (to.is_azure() || may_be_azure())
+    {
+        if after_openai == "/v1" {
+            "/openai/v1".to_owned()
+        } else if let Some(model) = model
+            && !is_account_level(endpoint)
+            && !matches!(model, "." | "..")
+        {
+            format!("/openai/deployments/{}", utf8_percent_encode(model, NAME))
+        } else {
+            "/openai".to_owned()
+        }
+    } else if to.upstream.path() != "/" || !to.has_azure_host() {
+        return None;
+    } else if endpoint.starts_with("/messages") {
+        "/anthropic/v1".to_owned()
+    } else {
+        "/openai/v1".to_owned()
+    };
+
     Some(format!("{base}{api}{endpoint}"))
 }

@@ -17,13 +17,14 @@ pub(in crate::server) fn factory(
     config: &config::Proxy,
     telemetry: &Telemetry,
 ) -> Result<impl Fn(&Deployment) -> Client + use<>, rustls::Error> {
-    let (trust, proxies) = (Trust::new(config)?, config.network.proxies());
+    let trust = Trust::new(config)?;
+    let proxies = config.network.proxies();
     let resolver = Resolver::new(Arc::clone(&telemetry.failing_lookups));
+
     Ok(move |deployment: &Deployment| {
-        Client::new(
-            Connector::new(deployment.timeouts, deployment.tls.as_deref(), &trust, proxies.clone(), resolver.clone()),
-            deployment.timeouts,
-        )
+        let tls = deployment.tls.as_deref();
+        let connector = Connector::new(deployment.timeouts, tls, &trust, proxies.clone(), resolver.clone());
+        Client::new(connector, deployment.timeouts)
     })
 }
 
@@ -50,6 +51,7 @@ impl Clients {
         if let Some(entry) = self.0.iter().find(|entry| entry.serves(deployment)) {
             return entry.client.clone();
         }
+
         let client = make(deployment);
         self.0.push(Entry { timeouts: deployment.timeouts, tls: deployment.tls.clone(), client: client.clone() });
         client
@@ -68,8 +70,10 @@ pub(in crate::server) fn log_egress(
     known: &[Arc<Deployment>],
     deployments: &[Arc<Deployment>],
 ) {
-    let [before, after] =
-        [known, deployments].map(|all| config.network.describe(all.iter().map(|deployment| &deployment.upstream)));
+    let describe = |all: &[Arc<Deployment>]| config.network.describe(all.iter().map(|deployment| &deployment.upstream));
+    let before = describe(known);
+    let after = describe(deployments);
+
     for line in after.difference(&before) {
         tracing::info!(event = "forward_proxy", "{line}");
     }

@@ -60,14 +60,17 @@ pub(in crate::server) fn of(error: &(dyn Error + 'static)) -> String {
         if let Some(tls) = cause.downcast_ref::<Tls>() {
             return of_tls(tls);
         }
+
         // The underlying cause does not mention DNS, so add that.
         if cause.to_string() == "dns error" {
             let deepest = causes(cause).last().unwrap_or(cause);
             let better = deepest.downcast_ref().and_then(unexplained_lookup);
             return better.map_or_else(|| format!("DNS: {deepest}"), |better| format!("DNS: {better}"));
         }
+
         reason = cause.downcast_ref::<io::Error>().and_then(of_io).or(reason);
     }
+
     reason.unwrap_or_else(|| causes(error).last().map_or_else(String::new, ToString::to_string))
 }
 

@@ -52,7 +52,9 @@ pub(in crate::server) async fn hold(
     dialect: &dyn Dialect,
 ) -> (Response<PeekedBody>, String) {
     let Some(mut events) = framing(&response) else { return (rejection::unread(response), String::new()) };
-    let (mut is_decided, mut failure) = (false, None);
+
+    let mut is_decided = false;
+    let mut failure = None;
     let has_delay = has_delay(&response);
     let (mut response, _) = rejection::peek(response, MAX_HOLD, |chunk| {
         events.push(chunk.clone(), |json| {
@@ -62,7 +64,8 @@ pub(in crate::server) async fn hold(
                     // The error may follow in an event of its own.
                     failure = has_delay.then(rate_limited);
                 } else if event.failed {
-                    (failure, is_decided) = (error_in(json), true);
+                    failure = error_in(json);
+                    is_decided = true;
                 } else {
                     is_decided = event.last || has_output(&event, json);
                 }
@@ -72,11 +75,14 @@ pub(in crate::server) async fn hold(
         is_decided
     })
     .await;
+
     let Some((status, mut body)) = failure else { return (response, String::new()) };
+
     if dialect.error_format() == ErrorFormat::Bedrock {
         body["message"] = body["error"]["message"].clone();
         response.headers_mut().insert(AWS_ERROR_TYPE, HeaderValue::from_static(aws_exception(status)));
     }
+
     let text = body.to_string();
     *response.status_mut() = status;
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
@@ -98,12 +104,15 @@ fn rate_limited() -> (StatusCode, Value) {
 /// Returns the status and the body that match an error event, unless the request itself is at fault.
 fn error_in(json: &[u8]) -> Option<(StatusCode, Value)> {
     let event: Value = serde_json::from_slice(json).ok()?;
-    let error = [&event["error"], &event["response"]["error"], &event].into_iter().find(|it| it.is_object())?;
+    let candidates = [&event["error"], &event["response"]["error"], &event];
+    let error = candidates.into_iter().find(|candidate| candidate.is_object())?;
+
     let status = ["code", "type", "status"].into_iter().find_map(|field| {
         let name = error[field].to_string().to_ascii_lowercase();
         let number = name.trim_matches('"').parse().ok().filter(|status| (400..600).contains(status));
-        number.or_else(|| Some(STATUSES.iter().find(|(part, _)| name.contains(part))?.1))
+        number.or_else(|| STATUSES.iter().find(|(part, _)| name.contains(part)).map(|(_, status)| *status))
     });
+
     let status = status.filter(|status| matches!(status, 402 | 429 | 500..))?;
     Some((StatusCode::from_u16(status).ok()?, json!({"type": "error", "error": error})))
 }

@@ -77,12 +77,19 @@ pub(crate) struct Target<'a> {
 pub(crate) struct Upstream {
     client: Client,
     configured: Arc<Deployment>,
-    /// The API key in two forms: with the `Bearer` prefix, and bare.
-    api_key: Option<[HeaderValue; 2]>,
+    api_key: Option<ApiKey>,
     /// An expiring credential that is used instead of a key.
     token: Option<Token>,
     /// Per-thread cache of the last path without a query and its full URL. Most requests use the same path.
     latest: ThreadLocal<RefCell<Option<(String, Uri)>>>,
+}
+
+/// An API key as header values, which are marked as sensitive.
+#[derive(Debug, PartialEq)]
+struct ApiKey {
+    /// With the `Bearer` prefix.
+    bearer: HeaderValue,
+    bare: HeaderValue,
 }
 
 /// An authenticated request together with the connection slot to send it on.
@@ -98,13 +105,13 @@ pub(super) struct Prepared {
 impl Upstream {
     pub(super) fn new(configured: Arc<Deployment>, client: Client, token: Option<Token>) -> Self {
         let api_key = configured.api_key.as_ref().and_then(|key| {
-            let mut values = [
-                HeaderValue::from_str(&format!("Bearer {}", key.reveal())).ok()?,
-                HeaderValue::from_str(key.reveal()).ok()?,
-            ];
-            values.iter_mut().for_each(|value| value.set_sensitive(true));
-            Some(values)
+            let mut bearer = HeaderValue::from_str(&format!("Bearer {}", key.reveal())).ok()?;
+            let mut bare = HeaderValue::from_str(key.reveal()).ok()?;
+            bearer.set_sensitive(true);
+            bare.set_sensitive(true);
+            Some(ApiKey { bearer, bare })
         });
+
         Self { client, configured, api_key, token, latest: ThreadLocal::new() }
     }
 
@@ -117,7 +124,8 @@ impl Upstream {
         // Compare the account-level URLs, because one account may also have a separate base URL for each model.
         let own = self.base(ACCOUNT_LEVEL_PATHS[0]);
         let others = other.base(ACCOUNT_LEVEL_PATHS[0]);
-        (own, &self.api_key) == (others, &other.api_key)
+        own == others
+            && self.api_key == other.api_key
             && self.configured.access.has_same_identity(&other.configured.access)
     }
 
@@ -142,10 +150,12 @@ impl Upstream {
         let body = self.with_azure_deployment(to.path, self.configured.access.with_defaults(to.path, body));
         let (uri, body) = self.address(to, body);
         let body = Payload::from(to.bulk.chunks(body));
+
         let mut request = Request::new(());
         *request.method_mut() = to.method.clone();
         *request.uri_mut() = uri.ok_or_else(|| Failure::Unreachable("the URL is too long".into()))?;
         *request.headers_mut() = self.headers(headers, to);
+
         let mut lease = None;
         if let Some(token) = &self.token {
             let current = lease.insert(Box::pin(token.lease()).await.map_err(Failure::Unreachable)?);
@@ -153,11 +163,13 @@ impl Upstream {
             let authorized = current.authorize(&mut request, &digest);
             authorized.ok_or_else(|| Failure::Unreachable("token: not a valid header value".into()))?;
         }
+
         if let Some(keys) = &self.configured.access.aws {
             let digest = Box::pin(sigv4::digest_of(body.clone())).await;
             let signed = sigv4::sign(&mut request, &digest, keys, Timestamp::now());
             signed.ok_or_else(|| Failure::Unreachable("the AWS keys are not valid header values".into()))?;
         }
+
         let deadline = Instant::now() + self.configured.timeouts.first_byte;
         let slot = timeout_at(deadline, self.client.connect(request.uri())).await.unwrap_or(Err(Failure::Slow))?;
         Ok(Prepared { slot, request: request.map(|()| body), lease, deadline })
@@ -166,7 +178,8 @@ impl Upstream {
     /// Returns a request's URL, unless that is too long, and its body in the form that belongs to that URL.
     fn address(&self, to: Target<'_>, body: Bytes) -> (Option<Uri>, Bytes) {
         let at = |path| with_path(&self.configured.upstream, path, to.query, false);
-        let adapt = |operation| native::adapted(&self.configured, (operation, to.client_path), (&body, to.bulk));
+        let adapt = |operation| native::adapted(&self.configured, operation, to.client_path, &body, to.bulk);
+
         if let Some((path, body)) = Operation::of(to.path).and_then(adapt) {
             (at(path), body)
         } else if to.native.is_some() {
@@ -215,13 +228,12 @@ impl Upstream {
     /// Returns whether the base URL joined with this path and query fits in a `Uri`.
     pub(crate) fn fits(&self, path: &str, query: Option<&str>) -> bool {
         let base = self.base(path).path_and_query().map_or(0, |base| base.as_str().len());
+
         // `prepare` may add the version, or the escaped name of a model.
-        let added =
-            if Operation::of(path).is_some() || self.configured.access.is_passthrough || self.configured.is_azure() {
-                8 << 10
-            } else {
-                "/v1".len()
-            };
+        let may_add_model =
+            Operation::of(path).is_some() || self.configured.access.is_passthrough || self.configured.is_azure();
+        let added = if may_add_model { 8 << 10 } else { "/v1".len() };
+
         base + added + path.len() + query.map_or(0, |query| query.len() + 1) <= MAX_TARGET
     }
 
@@ -229,15 +241,20 @@ impl Upstream {
     /// upstreams.
     fn on_vertex(&self, path: &str, body: &Bytes) -> Option<(String, Bytes)> {
         let is_vertex = self.configured.upstream.path().ends_with(CLAUDE_ON_VERTEX);
-        is_vertex.then(|| vertex::adapted(path, body)).flatten()
+        if is_vertex { vertex::adapted(path, body) } else { None }
     }
 
     /// Sets the body's `model` to the Azure deployment name for account-level endpoints, whose URL does not contain
     /// that name.
     fn with_azure_deployment(&self, path: &str, body: Bytes) -> Bytes {
-        let name = self.configured.access.deployment.as_ref().filter(|_| is_account_level(path));
-        let name = name.filter(|_| field(&body, "model").is_some());
-        name.and_then(|name| with_model(&body, name)).unwrap_or(body)
+        if let Some(name) = &self.configured.access.deployment
+            && is_account_level(path)
+            && field(&body, "model").is_some()
+        {
+            return with_model(&body, name).unwrap_or(body);
+        }
+
+        body
     }
 
     /// Returns whether this is Azure's older API or its model catalogue, which expect the API key in `api-key`.
@@ -254,18 +271,17 @@ impl Upstream {
 
     /// Returns the base URL for a path. Azure has a separate one for account-level endpoints such as `/responses`.
     fn base(&self, path: &str) -> &Uri {
-        self.configured
-            .access
-            .responses
-            .as_ref()
-            .filter(|_| is_account_level(path))
-            .unwrap_or(&self.configured.upstream)
+        match &self.configured.access.responses {
+            Some(account_base) if is_account_level(path) => account_base,
+            _ => &self.configured.upstream,
+        }
     }
 
     fn uri(&self, path: &str, query: Option<&str>) -> Option<Uri> {
         if query.is_some() {
             return self.joined(path, query);
         }
+
         let mut latest = self.latest.get_or_default().borrow_mut();
         if latest.as_ref().is_none_or(|(known, _)| known != path) {
             *latest = Some((path.to_owned(), self.joined(path, None)?));
@@ -288,6 +304,22 @@ impl Upstream {
         })
     }
 
+    /// Returns the header in which this upstream expects its API key, and the form of the key that belongs in it.
+    fn key_header<'k>(&self, key: &'k ApiKey, to: Target<'_>) -> (HeaderName, &'k HeaderValue) {
+        if self.configured.access.is_token {
+            return (header::AUTHORIZATION, &key.bearer);
+        }
+        if to.native == Some(NativeApi::Gemini) {
+            return (X_GOOG_API_KEY, &key.bare);
+        }
+
+        match to.family {
+            Family::OpenAi if self.is_azure() || self.at_azure_resource(to).is_some() => (API_KEY, &key.bare),
+            Family::OpenAi => (header::AUTHORIZATION, &key.bearer),
+            Family::Anthropic => (X_API_KEY, &key.bare),
+        }
+    }
+
     fn headers(&self, from: &HeaderMap, to: Target<'_>) -> HeaderMap {
         // Leave capacity for the headers added below. The map is reused for the response headers.
         let mut headers = HeaderMap::with_capacity(from.len() + 4);
@@ -299,29 +331,24 @@ impl Upstream {
             }
         }
         passthrough::copy(&self.configured, to.credential_for, from, &mut headers);
-        if let Some([bearer, key]) = &self.api_key {
-            match to.family {
-                _ if self.configured.access.is_token => headers.insert(header::AUTHORIZATION, bearer.clone()),
-                _ if to.native == Some(NativeApi::Gemini) => headers.insert("x-goog-api-key", key.clone()),
-                Family::OpenAi if self.is_azure() || self.at_azure_resource(to).is_some() => {
-                    headers.insert(API_KEY, key.clone())
-                }
-                Family::OpenAi => headers.insert(header::AUTHORIZATION, bearer.clone()),
-                Family::Anthropic => headers.insert(X_API_KEY, key.clone()),
-            };
+
+        if let Some(api_key) = &self.api_key {
+            let (name, value) = self.key_header(api_key, to);
+            headers.insert(name, value.clone());
         }
+
         for (name, value) in &self.configured.access.headers {
             headers.insert(name.clone(), value.clone());
         }
+
         // Disable compression, because the proxy has to read the usage from the response.
         headers.insert(header::ACCEPT_ENCODING, const { HeaderValue::from_static("identity") });
-        headers.append(
-            header::VIA,
-            match to.version {
-                Version::HTTP_2 => const { HeaderValue::from_static("2 quotum") },
-                _ => const { HeaderValue::from_static("1.1 quotum") },
-            },
-        );
+        let via = match to.version {
+            Version::HTTP_2 => const { HeaderValue::from_static("2 quotum") },
+            _ => const { HeaderValue::from_static("1.1 quotum") },
+        };
+        headers.append(header::VIA, via);
+
         headers
     }
 }
@@ -332,10 +359,12 @@ fn with_path(base: &Uri, mut joined: String, query: Option<&str>, is_azure: bool
     let keeps_version = is_azure && base.query().is_none_or(|own| !own.contains("api-version="));
     let query = query.map(|query| if keeps_version { query.into() } else { without_version(query) });
     let query = query.filter(|query| !query.is_empty());
+
     for (i, query) in base.query().into_iter().chain(query.as_deref()).enumerate() {
         joined.push(if i == 0 { '?' } else { '&' });
         joined.push_str(query);
     }
+
     let mut parts = base.clone().into_parts();
     parts.path_and_query = Some(PathAndQuery::try_from(joined).ok()?);
     Uri::from_parts(parts).ok()
@@ -346,12 +375,16 @@ fn without_version(query: &str) -> Cow<'_, str> {
     if !query.contains("api-version=") {
         return query.into();
     }
+
     let others: Vec<&str> = query.split('&').filter(|pair| !pair.starts_with("api-version=")).collect();
     others.join("&").into()
 }
 
 /// The API key header of Anthropic's API.
 const X_API_KEY: HeaderName = HeaderName::from_static("x-api-key");
+
+/// The API key header of Gemini's API.
+const X_GOOG_API_KEY: HeaderName = HeaderName::from_static("x-goog-api-key");
 
 /// The API key header of Azure's API and SDKs.
 const API_KEY: HeaderName = HeaderName::from_static("api-key");

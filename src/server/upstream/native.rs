@@ -13,10 +13,14 @@ use crate::layer::parts::{Bulk, NativeApi, Operation, field, with_model_in_batch
 /// Moves the model from the body back into the URL, if it belongs there. Returns the whole path, and the body.
 pub(super) fn adapted(
     deployment: &Deployment,
-    (operation, client_path): (Operation, &str),
-    (body, bulk): (&Bytes, &Bulk),
+    operation: Operation,
+    client_path: &str,
+    body: &Bytes,
+    bulk: &Bulk,
 ) -> Option<(String, Bytes)> {
-    let (base, name) = (deployment.native_base(operation.api(), client_path), operation.name());
+    let base = deployment.native_base(operation.api(), client_path);
+    let name = operation.name();
+
     match operation {
         Operation::CreateInteraction => {
             let path = google_path(deployment, client_path, "/interactions");
@@ -25,18 +29,29 @@ pub(super) fn adapted(
         Operation::CountClaudeTokens => return Some((format!("{base}/models/{name}"), body.clone())),
         _ => {}
     }
+
     let model: String = serde_json::from_str(&field(body, "model")?).ok()?;
     let body = without(body, "model")?;
+
     if operation.api() != NativeApi::Bedrock {
         let model = ["models/", "google/"].iter().find_map(|prefix| model.strip_prefix(prefix)).unwrap_or(&model);
-        let batch = (operation == Operation::BatchEmbedContents).then(|| with_model_in_batch(&body, bulk, model));
+        let batch =
+            if operation == Operation::BatchEmbedContents { with_model_in_batch(&body, bulk, model) } else { None };
         let path = format!("{base}/models/{}:{name}", utf8_percent_encode(model, NAME));
-        return Some((path, batch.flatten().unwrap_or(body)));
+        return Some((path, batch.unwrap_or(body)));
     }
+
     // This field selects who is billed.
-    let body = without(&body, "projectIdentifier").filter(|_| !deployment.access.is_passthrough).unwrap_or(body);
+    let body = match without(&body, "projectIdentifier") {
+        Some(stripped) if !deployment.access.is_passthrough => stripped,
+        _ => body,
+    };
+
     // Bedrock counts tokens only for a model's own id.
-    let model = profile_model(&model).filter(|_| operation == Operation::CountBedrockTokens).unwrap_or(&model);
+    let model = match profile_model(&model) {
+        Some(own_id) if operation == Operation::CountBedrockTokens => own_id,
+        _ => &model,
+    };
     let model = if matches!(model, "." | "..") { "_" } else { model };
     Some((format!("{base}/model/{}/{name}", utf8_percent_encode(model, NAME)), body))
 }
@@ -45,14 +60,17 @@ pub(super) fn adapted(
 pub(super) fn google_path(deployment: &Deployment, client_path: &str, endpoint: &str) -> String {
     let base = deployment.native_base(NativeApi::Gemini, client_path);
     let base = base.trim_end_matches(GEMINI_ON_VERTEX);
-    match base.rsplit_once('/').filter(|_| endpoint == "/files" && client_path.contains("/upload/")) {
-        Some((root, version)) => format!("{root}/upload/{version}{endpoint}"),
-        None => format!("{base}{endpoint}"),
+
+    let is_upload = endpoint == "/files" && client_path.contains("/upload/");
+    match base.rsplit_once('/') {
+        Some((root, version)) if is_upload => format!("{root}/upload/{version}{endpoint}"),
+        _ => format!("{base}{endpoint}"),
     }
 }
 
 /// Moves the upstream's name for an agent from `model`, where routing wrote it, to `agent`.
 fn with_renamed_agent(body: &Bytes) -> Option<Bytes> {
     let name = field(body, "agent").and(field(body, "model"))?;
-    Some(with_unset(&without(&without(body, "model")?, "agent")?, [("agent", &*name)].into_iter()))
+    let rest = without(&without(body, "model")?, "agent")?;
+    Some(with_unset(&rest, [("agent", &*name)].into_iter()))
 }

@@ -82,12 +82,15 @@ impl FailureStreak {
             self.in_a_row = 0;
             return self.failing.take().map(|since| HealthChange::Recovered(now.duration_since(since)));
         }
+
         self.in_a_row = self.in_a_row.saturating_add(1);
-        let quiet = self.last_logged.is_some_and(|said| now.duration_since(said) < LOG_INTERVAL);
-        if self.in_a_row < enough || self.failing.is_some() || quiet {
+        let was_just_logged = self.last_logged.is_some_and(|logged| now.duration_since(logged) < LOG_INTERVAL);
+        if self.in_a_row < enough || self.failing.is_some() || was_just_logged {
             return None;
         }
-        (self.failing, self.last_logged) = (Some(now), Some(now));
+
+        self.failing = Some(now);
+        self.last_logged = Some(now);
         Some(HealthChange::Failing(self.in_a_row))
     }
 }
@@ -120,12 +123,15 @@ impl Outcomes {
         if outcome == Outcome::Ok {
             return;
         }
+
         let why = match sent {
             Err(Failure::Unreachable(why) | Failure::Broken(why)) => Some(why.as_str()),
             Err(Failure::Slow) => Some("timeout: no response in time"),
             _ => None,
         };
-        self.record(deployment, outcome, sent.as_ref().ok().map(|response| response.status().as_u16()), why);
+
+        let status = sent.as_ref().ok().map(|response| response.status().as_u16());
+        self.record(deployment, outcome, status, why);
     }
 
     /// Records a request that its client left while the upstream gave nobody any output. Clients stop requests all the
@@ -134,6 +140,7 @@ impl Outcomes {
         let mut records = self.records.lock().ignore_poison();
         let abandoned = &mut records.entry(deployment.to_owned()).or_default().abandoned;
         *abandoned = abandoned.saturating_add(1);
+
         if *abandoned > MAX_CONSECUTIVE_FAILURES {
             drop(records);
             self.record(deployment, Outcome::Timeout, None, Some("no output before the clients gave up"));
@@ -144,12 +151,15 @@ impl Outcomes {
         if outcome != Outcome::Ok {
             self.telemetry.answered(deployment, outcome.name());
         }
+
         let Some(is_bad) = outcome.is_bad() else { return };
+
         let mut records = self.records.lock().ignore_poison();
         let Record { successes, streak, abandoned } = match records.get_mut(deployment) {
             Some(record) => record,
             None => records.entry(deployment.to_owned()).or_default(),
         };
+
         if !is_bad {
             *abandoned = 0;
             successes.get_or_insert_with(|| self.telemetry.response_counter(deployment, outcome.name())).inc();
@@ -157,9 +167,11 @@ impl Outcomes {
                 return;
             }
         }
+
         let change = streak.record(is_bad, outcome.in_a_row(), Instant::now());
         let in_a_row = streak.in_a_row;
         drop(records);
+
         if is_bad {
             self.telemetry.failing().insert(FailingUpstream {
                 deployment: deployment.to_owned(),
@@ -172,8 +184,17 @@ impl Outcomes {
         } else {
             self.telemetry.failing().remove(deployment);
         }
-        match change {
-            Some(HealthChange::Failing(in_a_row)) => {
+
+        if let Some(change) = change {
+            change.log(deployment, outcome, status, why);
+        }
+    }
+}
+
+impl HealthChange {
+    fn log(self, deployment: &str, outcome: Outcome, status: Option<u16>, why: Option<&str>) {
+        match self {
+            Self::Failing(in_a_row) => {
                 let outcome = outcome.name();
                 let reason = why.map(|why| format!(": {why}")).unwrap_or_default();
                 tracing::warn!(
@@ -187,7 +208,7 @@ impl Outcomes {
                      {outcome}{reason}"
                 );
             }
-            Some(HealthChange::Recovered(after)) => {
+            Self::Recovered(after) => {
                 let seconds = after.as_secs();
                 tracing::info!(
                     event = "upstream_works",
@@ -196,7 +217,6 @@ impl Outcomes {
                     "the upstream of {deployment} has recovered after {seconds} s"
                 );
             }
-            None => {}
         }
     }
 }

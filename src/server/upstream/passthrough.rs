@@ -23,8 +23,11 @@ pub(super) const CREDENTIALS: [&str; 10] = [
 
 /// Returns the upstream that a request's credential is meant for, unless these deployments leave that open.
 pub(in crate::server) fn recipient<'a>(deployments: impl Iterator<Item = &'a Deployment>) -> Option<&'a Uri> {
-    let mut upstreams = deployments.filter(|it| it.access.is_passthrough).map(|it| &it.upstream);
-    upstreams.next().filter(|first| upstreams.all(|other| origin(other) == origin(first)))
+    let passing = deployments.filter(|deployment| deployment.access.is_passthrough);
+    let mut upstreams = passing.map(|deployment| &deployment.upstream);
+
+    let first = upstreams.next()?;
+    upstreams.all(|other| origin(other) == origin(first)).then_some(first)
 }
 
 /// Returns the values that identify the provider account of a request.
@@ -37,6 +40,7 @@ pub(super) fn copy(deployment: &Deployment, recipient: Option<&Uri>, from: &Head
     if !deployment.access.is_passthrough || recipient.map(origin) != Some(origin(&deployment.upstream)) {
         return;
     }
+
     for (name, value) in passed(from) {
         let mut value = value.clone();
         value.set_sensitive(true);

@@ -48,9 +48,13 @@ impl Poller {
             ":interactions" => true,
             _ => return None,
         };
-        field(body, "background").filter(|value| value == "true")?;
+        if field(body, "background")? != "true" {
+            return None;
+        }
+
         let mut headers = HeaderMap::new();
         passthrough::copy(&upstream.configured, to.credential_for, from, &mut headers);
+
         let version = to.query.and_then(|query| query.split('&').find(|pair| pair.starts_with("api-version=")));
         let endpoint = Endpoint {
             deployment: upstream.configured.id.clone(),
@@ -59,6 +63,7 @@ impl Poller {
             query: version.map(str::to_owned),
             repeats_version: to.repeats_version,
         };
+
         Some(Self { headers, credential_for: to.credential_for.cloned(), ..Self::at(upstream, endpoint) })
     }
 
@@ -75,8 +80,10 @@ impl Poller {
     /// Requests the response with this id. If that succeeds, `read` gets its JSON and its usage.
     pub(in crate::server) async fn poll(&self, id: &str, read: impl FnMut(&[u8], Report) + Unpin) -> Option<()> {
         let Endpoint { is_interaction, client_path, query, repeats_version, .. } = &self.endpoint;
-        let path = if *is_interaction { "/interactions" } else { "/responses" };
-        let [path, client_path] = [path, client_path].map(|it| format!("{it}/{}", utf8_percent_encode(id, NAME)));
+        let with_id = |base: &str| format!("{base}/{}", utf8_percent_encode(id, NAME));
+        let path = with_id(if *is_interaction { "/interactions" } else { "/responses" });
+        let client_path = with_id(client_path);
+
         let to = Target {
             method: &Method::GET,
             path: &path,
@@ -91,9 +98,11 @@ impl Poller {
             bulk: &Bulk::default(),
             credential_for: self.credential_for.as_ref(),
         };
+
         let prepared = self.upstream.prepare(to, &self.headers, Bytes::new()).await.ok()?;
         let response = self.upstream.send(prepared, &AtomicBool::default()).await.ok()?;
         let mut body = response.status().is_success().then(|| Tap::new(response.into_body(), false, read))?;
+
         while let Some(frame) = body.frame().await {
             frame.ok()?;
         }

@@ -54,7 +54,8 @@ pub(in crate::server) fn lacks_credit(text: &str) -> bool {
 fn is_loading(text: &str) -> bool {
     let body = serde_json::from_str::<serde_json::Value>(text).unwrap_or_else(|_| text.into());
     let fields = [&body["error"]["message"], &body["error"], &body["message"], &body["detail"], &body];
-    let message = fields.iter().find_map(|it| it.as_str()).unwrap_or_default().trim().to_ascii_lowercase();
+    let message = fields.iter().find_map(|field| field.as_str()).unwrap_or_default().trim().to_ascii_lowercase();
+
     // Only the start is compared, because the rest may quote the request.
     let start = message.trim_start_matches("llm server ").trim_start_matches("the ");
     let words = start.split_whitespace().map(|word| word.trim_end_matches(['.', ',']));
@@ -88,6 +89,7 @@ impl RejectionCause {
         let continues = || call.has("previous_response_id") || call.has("conversation");
         // In other requests the caller added the field itself, so an error about it reveals nothing about the upstream.
         let needs_options = || path.ends_with("/completions") && call.streams() && call.asks_only_for_usage();
+
         match status.as_u16() {
             400 | 404 if path.starts_with("/responses") && mentions(&OF_ANOTHER_ACCOUNT) => Some(Self::InOtherAccount),
             400 if is_account_unusable(text) => Some(Self::UnusableAccount),
@@ -139,9 +141,11 @@ impl HttpBody for PeekedBody {
     fn size_hint(&self) -> SizeHint {
         let rest = self.rest.as_ref().map_or(SizeHint::with_exact(0), HttpBody::size_hint);
         let prefix = self.prefix.as_ref().map_or(0, |prefix| prefix.len() as u64);
-        rest.exact()
-            .filter(|_| self.error.is_none())
-            .map_or_else(SizeHint::new, |rest| SizeHint::with_exact(prefix + rest))
+
+        match rest.exact() {
+            Some(rest) if self.error.is_none() => SizeHint::with_exact(prefix + rest),
+            _ => SizeHint::new(),
+        }
     }
 }
 
@@ -162,6 +166,7 @@ pub(in crate::server) async fn read(
     if response.body().error.is_some() || (response.body().is_open() && text.len() < MAX_INSPECTED) {
         return (Err(Failure::Broken("the error response was cut short".into())), String::new());
     }
+
     (Ok(response), String::from_utf8_lossy(&text).into_owned())
 }
 
@@ -171,7 +176,9 @@ pub(in crate::server) async fn peek(
     within: Duration,
     mut is_enough: impl FnMut(&Bytes) -> bool,
 ) -> (Response<PeekedBody>, Bytes) {
-    let ((head, mut rest), mut prefix) = (response.into_parts(), BytesMut::new());
+    let (head, mut rest) = response.into_parts();
+    let mut prefix = BytesMut::new();
+
     let has_more = async {
         while let Some(frame) = rest.frame().await {
             let chunk = frame?.into_data().unwrap_or_default();
@@ -183,7 +190,9 @@ pub(in crate::server) async fn peek(
         Ok::<_, BoxError>(false)
     };
     let has_more = tokio::time::timeout(within, has_more).await.unwrap_or(Ok(true));
-    let (bytes, rest) = (prefix.freeze(), matches!(has_more, Ok(true)).then_some(rest));
+
+    let bytes = prefix.freeze();
+    let rest = matches!(has_more, Ok(true)).then_some(rest);
     let prefix = Some(bytes.clone()).filter(|prefix| !prefix.is_empty());
     (Response::from_parts(head, PeekedBody { prefix, rest, error: has_more.err() }), bytes)
 }

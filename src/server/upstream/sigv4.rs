@@ -56,36 +56,43 @@ pub(in crate::server) fn sign_for<B>(
 ) -> Option<()> {
     let date = now.strftime("%Y%m%dT%H%M%SZ").to_string();
     let scope = format!("{}/{}/{service}/aws4_request", &date[..8], keys.region);
+
     let uri = request.uri();
-    let is_usual = uri.port_u16() == Some(if uri.scheme_str() == Some("http") { 80 } else { 443 });
-    let host = if is_usual { uri.host()? } else { uri.authority()?.as_str() };
+    let default_port = if uri.scheme_str() == Some("http") { 80 } else { 443 };
+    let host = if uri.port_u16() == Some(default_port) { uri.host()? } else { uri.authority()?.as_str() };
     let mut signed = vec![("host", host), (DATE, &date)];
     signed.extend(keys.session.as_ref().map(|session| (SESSION, session.reveal())));
     let of_bedrock = bedrock_headers(request.headers());
     signed.extend(of_bedrock.iter().map(|(name, value)| (*name, value.as_str())));
     let names = signed.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(";");
     let lines: String = signed.iter().map(|(name, value)| format!("{name}:{value}\n")).collect();
+
     let mut query: Vec<(&str, &str)> = uri.query().into_iter().flat_map(|query| query.split('&')).map(pair).collect();
     query.sort_unstable();
     let query = query.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join("&");
+
     let path = utf8_percent_encode(uri.path(), PATH);
     let content = hex(body_digest);
     let canonical_request = format!("{}\n{path}\n{query}\n{lines}\n{names}\n{content}", request.method());
-    let canonical_request = hex(digest::digest(&digest::SHA256, canonical_request.as_bytes()).as_ref());
+    let request_digest = hex(digest::digest(&digest::SHA256, canonical_request.as_bytes()).as_ref());
+
     let mut key = format!("AWS4{}", keys.secret.reveal()).into_bytes();
     for part in scope.split('/') {
         key = mac(&key, part);
     }
-    let signature = hex(&mac(&key, &format!("AWS4-HMAC-SHA256\n{date}\n{scope}\n{canonical_request}")));
+    let signature = hex(&mac(&key, &format!("AWS4-HMAC-SHA256\n{date}\n{scope}\n{request_digest}")));
+
     let id = &keys.id;
     let header_value =
         format!("AWS4-HMAC-SHA256 Credential={id}/{scope}, SignedHeaders={names}, Signature={signature}");
     let mut authorization = HeaderValue::from_str(&header_value).ok()?;
     authorization.set_sensitive(true);
     let session = keys.session.as_ref().map(|session| HeaderValue::from_str(session.reveal())).transpose().ok()?;
+
     let headers = request.headers_mut();
     headers.insert(DATE, HeaderValue::from_str(&date).ok()?);
     headers.insert(header::AUTHORIZATION, authorization);
+
     // Remove any session token that the caller sent, which AWS would treat as ours.
     headers.remove(SESSION);
     if let Some(mut session) = session {
@@ -97,8 +104,10 @@ pub(in crate::server) fn sign_for<B>(
 
 /// Returns Bedrock's own headers in their canonical form. AWS rejects some of them unless they are signed.
 fn bedrock_headers(headers: &HeaderMap) -> BTreeMap<&str, String> {
-    let trimmed =
-        |it: &HeaderValue| Vec::from_iter(String::from_utf8_lossy(it.as_bytes()).split_ascii_whitespace()).join(" ");
+    let trimmed = |value: &HeaderValue| {
+        Vec::from_iter(String::from_utf8_lossy(value.as_bytes()).split_ascii_whitespace()).join(" ")
+    };
+
     let names = headers.keys().map(HeaderName::as_str).filter(|name| name.starts_with("x-amzn-bedrock-"));
     names.map(|name| (name, Vec::from_iter(headers.get_all(name).iter().map(trimmed)).join(","))).collect()
 }

@@ -66,9 +66,11 @@ impl Trust {
             certificates: Vec::new(),
             algorithms: provider.signature_verification_algorithms,
         };
+
         let mut added = [&system_store()[..], authorities].concat();
         added.sort_unstable_by(|a, b| a.as_ref().cmp(b.as_ref()));
         added.dedup();
+
         let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
         Ok(Self { builder, verifier: Arc::new(built_in.with(&added)), is_http1: false })
     }
@@ -80,14 +82,18 @@ impl Trust {
             Some(authorities) => Arc::new(Verifier::clone(&self.verifier).with(authorities)),
             None => self.verifier.clone(),
         };
+
         let client = |certificate: Option<Arc<CertifiedKey>>, protocols: &[&[u8]]| {
             let builder = self.builder.clone().dangerous().with_custom_certificate_verifier(verifier.clone());
             let mut config = builder.with_client_cert_resolver(Arc::new(ClientCertificate(certificate)));
             config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
             TlsClient(Arc::new(config))
         };
+
         let upstream = client(tls.and_then(|tls| tls.client.clone()), &[b"h2", b"http/1.1"]);
-        [if self.is_http1 { upstream.without_http2() } else { upstream }, client(None, &[b"http/1.1"])]
+        let upstream = if self.is_http1 { upstream.without_http2() } else { upstream };
+        let forward_proxy = client(None, &[b"http/1.1"]);
+        [upstream, forward_proxy]
     }
 }
 
@@ -103,9 +109,10 @@ pub fn client_tls() -> Result<ClientConfig, Error> {
 /// Returns the operating system's certificates. A machine without any is normal, so errors are not reported.
 fn system_store() -> Vec<CertificateDer<'static>> {
     // With one of these variables the library would load only what they name.
-    match ["SSL_CERT_FILE", "SSL_CERT_DIR"].iter().any(|name| std::env::var_os(name).is_some()) {
-        true => rustls_native_certs::load_certs_from_paths(None, Some(Path::new("/etc/ssl/certs"))).certs,
-        false => rustls_native_certs::load_native_certs().certs,
+    if ["SSL_CERT_FILE", "SSL_CERT_DIR"].iter().any(|name| std::env::var_os(name).is_some()) {
+        rustls_native_certs::load_certs_from_paths(None, Some(Path::new("/etc/ssl/certs"))).certs
+    } else {
+        rustls_native_certs::load_native_certs().certs
     }
 }
 
@@ -128,14 +135,17 @@ impl TlsClient {
         I: AsyncRead + AsyncWrite + Unpin,
     {
         let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(io::Error::other)?;
+
         let handshake = async {
             let connected = TlsConnector::from(self.0.clone()).connect(name, io).await;
             if !CERTIFICATE_REQUESTED.with(Cell::get) {
                 return connected;
             }
+
             let accepted = async { await_acceptance(connected?, ACCEPTANCE_WAIT.min(timeout / 4)).await };
             accepted.await.map_err(|error| self.explain(error))
         };
+
         CERTIFICATE_REQUESTED.scope(Cell::new(false), handshake).await
     }
 
@@ -146,10 +156,13 @@ impl TlsClient {
         if tls.is_some_and(|tls| !matches!(tls, Error::AlertReceived(_))) {
             return error;
         }
-        io::Error::other(Explained(match self.0.client_auth_cert_resolver.has_certs() {
-            true => format!("client certificate: the server rejected it ({})", error::of(&error)),
-            false => error::NO_CLIENT_CERTIFICATE.to_owned(),
-        }))
+
+        let reason = if self.0.client_auth_cert_resolver.has_certs() {
+            format!("client certificate: the server rejected it ({})", error::of(&error))
+        } else {
+            error::NO_CLIENT_CERTIFICATE.to_owned()
+        };
+        io::Error::other(Explained(reason))
     }
 }
 
@@ -164,11 +177,13 @@ async fn await_acceptance<I: AsyncRead + AsyncWrite + Unpin>(
     if stream.get_ref().1.protocol_version() != Some(ProtocolVersion::TLSv1_3) {
         return Ok(stream);
     }
+
     let verdict = poll_fn(|cx| match Pin::new(&mut stream).poll_fill_buf(cx).map_ok(<[u8]>::is_empty) {
         Poll::Ready(Ok(true)) => Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
         Poll::Pending if stream.get_ref().1.tls13_tickets_received() > 0 => Poll::Ready(Ok(())),
         other => other.map_ok(drop),
     });
+
     tokio::time::timeout(wait, verdict).await.unwrap_or(Ok(()))?;
     Ok(stream)
 }
@@ -223,6 +238,7 @@ impl ServerCertVerifier for Verifier {
             }
             other => other?,
         }
+
         verify_server_name(&parsed, name).map(|()| ServerCertVerified::assertion())
     }
 

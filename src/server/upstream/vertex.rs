@@ -15,11 +15,12 @@ pub(super) const NAME: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').r
 /// path is relative to a base URL that ends with [`CLAUDE_ON_VERTEX`](crate::config::CLAUDE_ON_VERTEX).
 pub(in crate::server) fn adapted(path: &str, body: &Bytes) -> Option<(String, Bytes)> {
     let body = with_unset(body, [("anthropic_version", r#""vertex-2023-10-16""#)].into_iter());
+
     match path {
         "/messages" => {
             let model: String = serde_json::from_str(&field(&body, "model")?).ok()?;
-            let verb =
-                if field(&body, "stream").is_some_and(|it| it == "true") { "streamRawPredict" } else { "rawPredict" };
+            let is_stream = field(&body, "stream").is_some_and(|stream| stream == "true");
+            let verb = if is_stream { "streamRawPredict" } else { "rawPredict" };
             Some((format!("/{}:{verb}", utf8_percent_encode(&model, NAME)), without(&body, "model")?))
         }
         "/messages/count_tokens" => Some(("/count-tokens:rawPredict".to_owned(), body)),

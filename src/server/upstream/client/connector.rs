@@ -77,6 +77,7 @@ impl Connector {
         tcp.set_keepalive_interval(Some(TCP_KEEPALIVE_INTERVAL));
         tcp.set_keepalive_retries(Some(TCP_KEEPALIVE_PROBES));
         tcp.enforce_http(false);
+
         let [upstream_tls, proxy_tls] = trust.clients(tls);
         Self { tcp, timeout: timeouts.connect, proxies, upstream_tls, proxy_tls }
     }
@@ -96,6 +97,7 @@ impl Connector {
                 };
             }
         };
+
         let open = async {
             let io = self.connect_to(proxy).await?;
             if is_https(uri) { tunnel(io, proxy, uri).await } else { Ok(io) }
@@ -104,9 +106,11 @@ impl Connector {
         let opened = tokio::time::timeout(self.timeout.saturating_mul(3) / 2, open).await;
         let opened = opened.unwrap_or_else(|_| Err(io::Error::from(io::ErrorKind::TimedOut).into()));
         let io = opened.map_err(|error| Explained(format!("forward proxy {proxy}: {}", error::of(&*error))))?;
+
         if is_https(uri) {
             return self.secure(uri, io, needs_http1).await;
         }
+
         let if_unauthorized = format!("forward proxy {proxy}: {}", unauthorized(proxy));
         let forward_proxy = Some(ForwardProxy { authorization: proxy.authorization.clone(), if_unauthorized });
         Ok(Transport { io, is_http2: false, forward_proxy })
@@ -117,13 +121,17 @@ impl Connector {
         if !is_https(&proxy.uri) {
             return Ok(Box::new(tcp));
         }
-        Ok(Box::new(self.proxy_tls.connect(proxy.uri.host().unwrap_or_default(), tcp, self.timeout).await?))
+
+        let tls = self.proxy_tls.connect(proxy.uri.host().unwrap_or_default(), tcp, self.timeout).await?;
+        Ok(Box::new(tls))
     }
 
     async fn secure(&self, uri: &Uri, io: impl Io, needs_http1: bool) -> Result<Transport, BoxError> {
         let client = if needs_http1 { &self.upstream_tls.without_http2() } else { &self.upstream_tls };
         let tls = client.connect(uri.host().unwrap_or_default(), io, self.timeout).await?;
-        let is_http2 = tls.get_ref().1.alpn_protocol() == Some(b"h2");
+
+        let (_, session) = tls.get_ref();
+        let is_http2 = session.alpn_protocol() == Some(b"h2");
         Ok(Transport::direct(tls, is_http2))
     }
 }
@@ -136,8 +144,12 @@ fn is_https(uri: &Uri) -> bool {
 async fn tunnel(io: Box<dyn Io>, proxy: &ProxyServer, to: &Uri) -> Result<Box<dyn Io>, BoxError> {
     let target = format!("{}:{}", to.host().unwrap_or_default(), to.port_u16().unwrap_or(443));
     let mut request = Request::connect(&target).header(header::HOST, &target).body(Empty::<Bytes>::new())?;
-    request.headers_mut().extend(proxy.authorization.clone().map(|value| (header::PROXY_AUTHORIZATION, value)));
+    if let Some(authorization) = &proxy.authorization {
+        request.headers_mut().append(header::PROXY_AUTHORIZATION, authorization.clone());
+    }
+
     let (mut sender, connection) = Builder::new().title_case_headers(true).handshake(TokioIo::new(io)).await?;
+
     let upgrade = async {
         let response = sender.send_request(request).await?;
         let problem = match response.status() {
@@ -150,8 +162,10 @@ async fn tunnel(io: Box<dyn Io>, proxy: &ProxyServer, to: &Uri) -> Result<Box<dy
         };
         Err(BoxError::from(Explained(problem)))
     };
+
     let drive = async { connection.with_upgrades().await.map_err(BoxError::from) };
     let (upgraded, ()) = tokio::try_join!(biased; upgrade, drive)?;
+
     Ok(Box::new(TokioIo::new(upgraded)))
 }
 

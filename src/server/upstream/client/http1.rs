@@ -61,6 +61,7 @@ impl Idle {
         for index in (0..self.connections.len()).rev() {
             let connection = &self.connections[index];
             let may_close = connection.stream_ended.is_some_and(|ended| now < ended + CLOSE_AFTER_STREAM);
+
             if !connection.is_usable(now) {
                 self.survives_streams &= !(may_close && connection.sender.is_closed());
                 self.connections.remove(index);
@@ -69,6 +70,7 @@ impl Idle {
                 return Some(self.connections.remove(index));
             }
         }
+
         None
     }
 }
@@ -81,15 +83,18 @@ impl Connection {
             .allow_spaces_after_header_name_in_responses(true)
             .handshake(TokioIo::new(transport.io))
             .await?;
+
         let driver = tokio::spawn(connection);
         if let Err(closed) = sender.ready().await {
             // The connection's own error has the cause.
             return Err(driver.await?.err().unwrap_or(closed).into());
         }
+
         // Use the default timeout until the first response, so that a very short configured one cannot expire an unused
         // connection.
         let idle_until = Instant::now() + Timeouts::default().keep_alive;
-        let (host, forward_proxy) = (host_header(origin)?, transport.forward_proxy);
+        let host = host_header(origin)?;
+        let forward_proxy = transport.forward_proxy;
         Ok(Self { sender, driver, host, forward_proxy, retires_at, idle_until, stream_ended: None })
     }
 
@@ -100,11 +105,13 @@ impl Connection {
     /// Adds `host`, and writes the request target in the form that the other end expects.
     fn address(&self, request: &mut Request<Payload>) {
         request.headers_mut().entry(header::HOST).or_insert_with(|| self.host.clone());
+
         match &self.forward_proxy {
             None => *request.uri_mut() = request.uri().path_and_query().cloned().map(Uri::from).unwrap_or_default(),
             Some(proxy) => {
-                let authorization = proxy.authorization.clone();
-                request.headers_mut().extend(authorization.map(|value| (header::PROXY_AUTHORIZATION, value)));
+                if let Some(authorization) = &proxy.authorization {
+                    request.headers_mut().append(header::PROXY_AUTHORIZATION, authorization.clone());
+                }
             }
         }
     }
@@ -136,32 +143,40 @@ impl StreamPermit {
     pub(super) async fn send(mut self, mut request: Request<Payload>) -> Result<Response<ResponseBody>, Failure> {
         let connection = self.connection.as_mut().ok_or(Failure::Unprocessed)?;
         connection.address(&mut request);
+
         let sent = connection.sender.try_send_request(request).await;
         // hyper returns the request if the connection closed before any of it was written.
         let response = sent.map_err(|error| match error.message() {
             Some(_) => Failure::Unprocessed,
             None => Failure::Broken(error::of(error.error())),
         })?;
+
         if let Some(proxy) = &connection.forward_proxy
             && response.status() == StatusCode::PROXY_AUTHENTICATION_REQUIRED
         {
             // The 407 comes from the forward proxy, so the request never reached the upstream.
             return Err(Failure::Unreachable(proxy.if_unauthorized.clone()));
         }
+
         // tinyproxy closes after every response without saying so, which would cut the next request.
         let may_close = connection.forward_proxy.is_some() && !announces_keep_alive(response.headers());
         let starts_with =
-            |name, start: &[u8]| response.headers().get(name).is_some_and(|it| it.as_bytes().starts_with(start));
+            |name, start: &[u8]| response.headers().get(name).is_some_and(|value| value.as_bytes().starts_with(start));
         self.is_stream = starts_with(header::CONTENT_TYPE, b"text/event-stream");
+
         let timeouts = self.pool.timeouts();
-        self.keep_alive = Some(match keep_alive(response.headers()) {
+        self.keep_alive = Some(if self.is_stream && starts_with(header::SERVER, b"llama.cpp") {
             // It closes after every stream, and generating can keep it too busy to do so in time.
-            _ if self.is_stream && starts_with(header::SERVER, b"llama.cpp") => Duration::ZERO,
-            Some(announced) if timeouts.is_keep_alive_written => announced.min(timeouts.keep_alive),
-            Some(announced) => announced,
-            None if may_close => Duration::ZERO,
-            None => timeouts.keep_alive,
+            Duration::ZERO
+        } else {
+            match keep_alive(response.headers()) {
+                Some(announced) if timeouts.is_keep_alive_written => announced.min(timeouts.keep_alive),
+                Some(announced) => announced,
+                None if may_close => Duration::ZERO,
+                None => timeouts.keep_alive,
+            }
         });
+
         Ok(response.map(|body| ResponseBody { body, _slot: self }))
     }
 }
@@ -174,11 +189,13 @@ impl Drop for StreamPermit {
             // read.
             return connection.driver.abort();
         }
+
         let now = Instant::now();
         if let Some(keep_alive) = self.keep_alive {
             connection.idle_until = now + keep_alive;
             connection.stream_ended = self.is_stream.then_some(now);
         }
+
         if connection.is_usable(now) {
             Arc::clone(&self.pool).put(connection);
         }
@@ -212,6 +229,7 @@ impl Body for ResponseBody {
 fn host_header(origin: &Uri) -> Result<HeaderValue, BoxError> {
     let host = origin.host().ok_or("the URL has no host")?;
     let default_port = if origin.scheme() == Some(&Scheme::HTTPS) { 443 } else { 80 };
+
     Ok(match origin.port_u16().filter(|port| *port != default_port) {
         Some(port) => format!("{host}:{port}").try_into()?,
         None => host.try_into()?,
@@ -228,6 +246,7 @@ fn announces_keep_alive(headers: &HeaderMap) -> bool {
 fn keep_alive(headers: &HeaderMap) -> Option<Duration> {
     let mut parameters = headers.get("keep-alive")?.to_str().ok()?.split(',').filter_map(|pair| pair.split_once('='));
     let (_, seconds) = parameters.find(|(name, _)| name.trim().eq_ignore_ascii_case("timeout"))?;
+
     let timeout = Duration::from_secs(seconds.trim().parse::<u32>().ok()?.into());
     Some(timeout - KEEP_ALIVE_MARGIN.min(timeout / 2))
 }

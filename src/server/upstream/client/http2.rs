@@ -93,12 +93,14 @@ impl Connection {
             .enable_push(false)
             .handshake(io);
         let (sender, mut connection) = handshake.await.map_err(cause)?;
+
         poll_fn(|cx| match Pin::new(&mut connection).poll(cx).map_err(|error| activity.note(error)) {
             Poll::Ready(ended) => Poll::Ready(Err(ended.map_or_else(cause, |()| "the connection was closed".into()))),
             Poll::Pending if sender.current_max_send_streams() > 0 => Poll::Ready(Ok(())),
             Poll::Pending => Poll::Pending,
         })
         .await?;
+
         let pings = connection.ping_pong().ok_or("HTTP/2 pings are unavailable")?;
         // Streams report the connection's error themselves.
         let watched = Arc::clone(&activity);
@@ -109,6 +111,7 @@ impl Connection {
                 () = ping_until_silent(pings, &watched) => {}
             }
         });
+
         Ok(Self { sender: Arc::new(sender), activity, retires_at })
     }
 
@@ -142,6 +145,7 @@ impl Connection {
 async fn ping_until_silent(mut pings: PingPong, activity: &Activity) {
     loop {
         tokio::time::sleep(PING_TICK).await;
+
         let quiet = activity.quiet_ticks.fetch_add(1, Ordering::Relaxed);
         if quiet > 0
             && quiet.is_multiple_of(QUIET_TICKS)
@@ -173,19 +177,26 @@ impl StreamPermit {
         for name in CONNECTION_HEADERS {
             head.headers.remove(name);
         }
+
         let opened = SendRequest::clone(&self.sender).send_request(Request::from_parts(head, ()), body.remaining == 0);
         // Nothing was written: the connection has closed since the permit was taken.
         let (response, mut upload) = opened.map_err(|error| self.activity.note(error)).or(Err(Failure::Unprocessed))?;
         self.is_open = true;
+
         while let Some(chunk) = body.next() {
             // h2 keeps the bytes without a copy, and writes them as flow control allows. The response reports errors.
             let _ = upload.send_data(chunk, body.remaining == 0);
         }
+
         let response = response.await.map_err(|error| self.activity.note(error));
-        let response = response.map_err(|error| match error::is_unprocessed(&error) {
-            true => Failure::Unprocessed,
-            false => Failure::Broken(error::of(&*cause(error))),
+        let response = response.map_err(|error| {
+            if error::is_unprocessed(&error) {
+                Failure::Unprocessed
+            } else {
+                Failure::Broken(error::of(&*cause(error)))
+            }
         })?;
+
         let length = response.headers().get(header::CONTENT_LENGTH);
         let remaining = length.and_then(|length| length.to_str().ok()?.parse().ok());
         Ok(response.map(|stream| ResponseBody { stream, remaining, permit: self }))
@@ -222,9 +233,11 @@ impl Body for ResponseBody {
         let Some(chunk) = ready!(self.stream.poll_data(cx)) else { return Poll::Ready(None) };
         self.permit.activity.quiet_ticks.store(0, Ordering::Relaxed);
         let chunk = chunk.map_err(cause)?;
+
         // This fails only if the stream is gone, and the next poll reports that.
         let _ = self.stream.flow_control().release_capacity(chunk.len());
         self.remaining = self.remaining.map(|remaining| remaining.saturating_sub(chunk.len() as u64));
+
         Poll::Ready(Some(Ok(Frame::data(chunk))))
     }
 
@@ -233,9 +246,10 @@ impl Body for ResponseBody {
     }
 
     fn size_hint(&self) -> SizeHint {
-        match self.is_end_stream() {
-            true => SizeHint::with_exact(0),
-            false => self.remaining.map_or_else(SizeHint::new, SizeHint::with_exact),
+        if self.is_end_stream() {
+            SizeHint::with_exact(0)
+        } else {
+            self.remaining.map_or_else(SizeHint::new, SizeHint::with_exact)
         }
     }
 }

@@ -119,6 +119,7 @@ pub(in crate::server) async fn resending<T, F: Future<Output = Result<T, Failure
             sent => return sent,
         }
     }
+
     send().await
 }
 

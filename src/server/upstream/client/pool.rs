@@ -88,10 +88,13 @@ impl Pool {
     }
 
     fn free_slot(self: &Arc<Self>) -> Option<StreamPermit> {
-        let (mut state, now) = (self.state(), Instant::now());
+        let mut state = self.state();
+        let now = Instant::now();
+
         if let Some(permit) = state.multiplexed.iter().find_map(|connection| connection.permit(now)) {
             return Some(StreamPermit::Http2(permit));
         }
+
         let connection = state.idle.take(now)?;
         Some(StreamPermit::Http1(http1::StreamPermit::new(connection, self.clone())))
     }
@@ -100,16 +103,19 @@ impl Pool {
     fn wait_for_connection(self: &Arc<Self>) -> oneshot::Receiver<Result<StreamPermit, Failure>> {
         let (mut waiter, result) = oneshot::channel();
         let mut state = self.state();
+
         if let Some(queue) = &state.opening {
             match queue.try_send(waiter) {
                 Ok(()) => return result,
                 Err(rejected) => waiter = rejected.into_inner(),
             }
         }
+
         let (queue, waiters) = mpsc::channel(state.expected_slots);
         // Cannot fail: the queue is new and empty.
         let _ = queue.try_send(waiter);
         state.opening = Some(queue);
+
         // In a task of its own, so that a cancelled request does not cancel the connection for the others.
         tokio::spawn(Arc::clone(self).open_for(waiters));
         result
@@ -121,9 +127,15 @@ impl Pool {
         let opened = tokio::time::timeout(self.timeouts.connect.saturating_mul(2), self.open(&waiters)).await;
         let opened = opened.unwrap_or_else(|_| Err(io::Error::from(io::ErrorKind::TimedOut).into()));
         let mut permits = opened.map_err(|error| Failure::Unreachable(error::of(&*error)));
+
         waiters.close();
         while let Ok(waiter) = waiters.try_recv() {
-            if let Some(result) = permits.as_mut().map(Vec::pop).map_err(|failure| failure.clone()).transpose() {
+            let result = match &mut permits {
+                Ok(permits) => permits.pop().map(Ok),
+                Err(failure) => Some(Err(failure.clone())),
+            };
+            // A waiter that gets no permit is dropped, and tries again.
+            if let Some(result) = result {
                 let _ = waiter.send(result);
             }
         }
@@ -134,19 +146,23 @@ impl Pool {
         let was_http1 = self.needs_http1.load(Ordering::Relaxed);
         let transport = (self.dial)(self.origin.clone(), was_http1).await?;
         let retires_at = Instant::now() + MAX_AGE;
+
         if !transport.is_http2 {
             let connection = http1::Connection::open(transport, &self.origin, retires_at).await?;
             self.state().expected_slots = 1;
             return Ok(vec![StreamPermit::Http1(http1::StreamPermit::new(connection, self.clone()))]);
         }
+
         let connection = match http2::Connection::open(transport.io, retires_at, Arc::clone(&self.needs_http1)).await {
             // The waiters try again.
             Err(_) if !was_http1 && self.needs_http1.load(Ordering::Relaxed) => return Ok(Vec::new()),
             opened => opened?,
         };
+
         let capacity = connection.capacity().max(1);
         let permits =
             (0..waiters.len().min(capacity)).map(|_| StreamPermit::Http2(connection.slot_unchecked())).collect();
+
         self.add(|state| {
             state.expected_slots = capacity;
             state.multiplexed.push(connection);
@@ -158,9 +174,12 @@ impl Pool {
     fn add(self: &Arc<Self>, insert: impl FnOnce(&mut State)) {
         // A permit may be dropped while its runtime shuts down.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
+
         let mut state = self.state();
         insert(&mut state);
-        if !std::mem::replace(&mut state.has_sweeper, true) {
+
+        if !state.has_sweeper {
+            state.has_sweeper = true;
             runtime.spawn(sweep(Arc::downgrade(self)));
         }
     }
@@ -181,9 +200,12 @@ async fn sweep(pool: Weak<Pool>) {
     loop {
         tokio::time::sleep(SWEEP_INTERVAL).await;
         let Some(pool) = pool.upgrade() else { return };
-        let (mut state, now) = (pool.state(), Instant::now());
+
+        let mut state = pool.state();
+        let now = Instant::now();
         state.idle.connections.retain(|connection| connection.is_usable(now));
         state.multiplexed.retain(|connection| connection.is_usable(now));
+
         if state.idle.connections.is_empty() && state.multiplexed.is_empty() {
             state.has_sweeper = false;
             return;

@@ -88,16 +88,19 @@ impl Resolver {
         };
         let (began, lookup) =
             self.hosts().entry(host.to_owned()).or_default().running.get_or_insert_with(start).clone();
+
         let why = match timeout_at(began + self.max_wait, lookup.wait()).await.cloned() {
             Ok(Ok(addresses)) => return Ok(addresses),
             Ok(Err(why)) => why,
             Err(_) => "no answer in time".to_owned(),
         };
-        let last = self.hosts().get(host).and_then(|it| it.last.clone()).filter(|(at, _)| at.elapsed() < MAX_AGE);
+
+        let last = self.hosts().get(host).and_then(|known| known.last.clone()).filter(|(at, _)| at.elapsed() < MAX_AGE);
         let Some((_, addresses)) = last else {
             self.failing.remove(host);
             return lookup.wait().await.clone();
         };
+
         self.failing.record([host, &why]);
         Ok(addresses)
     }
@@ -108,6 +111,7 @@ impl Resolver {
         query: BoxFuture<'static, io::Result<Addresses>>,
     ) -> Result<Addresses, String> {
         let answer = query.await;
+
         let mut hosts = self.hosts();
         let host = hosts.entry(name.clone()).or_default();
         host.running = None;
@@ -116,7 +120,11 @@ impl Resolver {
             host.turns = 0;
             self.failing.remove(&name);
         }
-        answer.map_err(|error| unexplained_lookup(&error).map_or_else(|| error.to_string(), |it| it.to_string()))
+
+        answer.map_err(|error| match unexplained_lookup(&error) {
+            Some(better) => better.to_string(),
+            None => error.to_string(),
+        })
     }
 }
 
@@ -132,7 +140,7 @@ fn rotate(addresses: &mut [SocketAddr], turns: usize) {
 
 fn is_temporary(error: &io::Error) -> bool {
     let text = error.to_string().to_ascii_lowercase();
-    error.raw_os_error().is_some() || TEMPORARY.iter().any(|it| text.contains(it))
+    error.raw_os_error().is_some() || TEMPORARY.iter().any(|phrase| text.contains(phrase))
 }
 
 impl tower::Service<Name> for Resolver {

@@ -29,11 +29,13 @@ impl StreamPermit {
         written: &AtomicBool,
     ) -> Result<Response<ResponseBody>, Failure> {
         set_length(&mut request);
+
         written.store(true, Ordering::Release);
         let sent = match self {
             Self::Http1(permit) => permit.send(request).await.map(|response| response.map(Either::Left)),
             Self::Http2(permit) => permit.send(request).await.map(|response| response.map(Either::Right)),
         };
+
         if matches!(sent, Err(Failure::Unprocessed | Failure::Unreachable(_))) {
             written.store(false, Ordering::Release);
         }
@@ -45,10 +47,12 @@ impl StreamPermit {
 fn set_length(request: &mut Request<Payload>) {
     let length = request.body().remaining;
     let has_body = length > 0 || matches!(*request.method(), Method::POST | Method::PUT | Method::PATCH);
+
     let headers = request.headers_mut();
     headers.remove(header::TRANSFER_ENCODING);
-    match has_body {
-        true => headers.insert(header::CONTENT_LENGTH, HeaderValue::from(length)),
-        false => headers.remove(header::CONTENT_LENGTH),
-    };
+    if has_body {
+        headers.insert(header::CONTENT_LENGTH, HeaderValue::from(length));
+    } else {
+        headers.remove(header::CONTENT_LENGTH);
+    }
 }

@@ -14,20 +14,24 @@ use crate::server::upstream::sigv4;
 
 const STS_VERSION: &str = "2011-06-15";
 
-/// Keys, and how much longer they are valid.
-type Session = (AwsKeys, Option<Duration>);
+struct Session {
+    keys: AwsKeys,
+    /// How much longer the keys are valid.
+    lifetime: Option<Duration>,
+}
 
 pub(super) async fn fetch(identity: &AwsIdentity, client: &Client) -> Result<Fetched, String> {
     let exchange = Exchange { identity, client };
     let mut session = match &identity.source {
-        AwsSource::Keys(keys) => (keys.clone(), None),
+        AwsSource::Keys(keys) => Session { keys: keys.clone(), lifetime: None },
         AwsSource::WebIdentity { role, token } => exchange.web_identity(role, token).await?,
         AwsSource::Container { endpoint, token } => exchange.container(endpoint, token.as_ref()).await?,
     };
     if let Some(role) = &identity.role {
         session = exchange.assume(role, session).await?;
     }
-    Ok(Fetched { credential: Credential::Aws(session.0), lifetime: session.1 })
+
+    Ok(Fetched { credential: Credential::Aws(session.keys), lifetime: session.lifetime })
 }
 
 struct Exchange<'a> {
@@ -47,14 +51,16 @@ impl Exchange<'_> {
         const ACTION: &str = "AssumeRole";
         let mut fields = vec![("RoleArn", &*role.arn), ("RoleSessionName", &role.session_name)];
         fields.extend(role.external_id.as_ref().map(|id| ("ExternalId", id.reveal())));
-        let reply = self.sts(ACTION, &fields, Some(&caller.0)).await?;
+        let reply = self.sts(ACTION, &fields, Some(&caller.keys)).await?;
+
         // A role usually may not assume itself. Like LiteLLM, keep the keys if they already belong to the role.
         if reply.status == StatusCode::FORBIDDEN
-            && let Ok(own) = self.sts("GetCallerIdentity", &[], Some(&caller.0)).await
+            && let Ok(own) = self.sts("GetCallerIdentity", &[], Some(&caller.keys)).await
             && element(&own, "Arn").is_some_and(|own| is_session_of(&own, &role.arn))
         {
             return Ok(caller);
         }
+
         self.sts_session(ACTION, &reply)
     }
 
@@ -67,6 +73,7 @@ impl Exchange<'_> {
             sigv4::sign_for("sts", &mut request, &digest, &keys, Timestamp::now())
                 .ok_or("the AWS keys are not valid header values")?;
         }
+
         endpoint::send(self.client, request).await.map_err(|why| format!("{action}: {why}"))
     }
 
@@ -84,6 +91,7 @@ impl Exchange<'_> {
             token.set_sensitive(true);
             request.headers_mut().insert(header::AUTHORIZATION, token);
         }
+
         let reply = endpoint::send(self.client, request).await?;
         let json = reply.json();
         self.session(&reply, "Token", |name| json[name].as_str().map(str::to_owned)).ok_or_else(|| {
@@ -96,14 +104,16 @@ impl Exchange<'_> {
 
     fn session(&self, reply: &Reply, token_field: &str, field: impl Fn(&str) -> Option<String>) -> Option<Session> {
         let field = |name: &str| field(name).filter(|value| !value.is_empty() && HeaderValue::from_str(value).is_ok());
+
         let keys = AwsKeys {
             id: field("AccessKeyId")?,
             secret: Secret::new(field("SecretAccessKey")?),
             session: field(token_field).map(Secret::new),
             region: self.identity.region.clone(),
         };
+
         let lifetime = time_until(field("Expiration")?.parse().ok()?);
-        reply.status.is_success().then_some((keys, Some(lifetime)))
+        reply.status.is_success().then_some(Session { keys, lifetime: Some(lifetime) })
     }
 }
 

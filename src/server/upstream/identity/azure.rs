@@ -17,5 +17,6 @@ pub(super) async fn fetch(identity: &AzureIdentity, client: &Client) -> Result<F
             fields.push(("client_assertion", &assertion));
         }
     }
+
     endpoint::access_token(client, endpoint::form(identity.endpoint.clone(), &fields)).await
 }

@@ -22,6 +22,7 @@ pub(super) async fn from_file(path: &Path) -> Result<Fetched, String> {
     // Read the modification time first: if the file is replaced in between, its token expires early rather than late.
     let modified = tokio::fs::metadata(path).await.and_then(|about| about.modified());
     let age = modified.ok().and_then(|modified| modified.elapsed().ok()).unwrap_or_default();
+
     let bytes = tokio::fs::read(path).await.map_err(|error| format!("{}: {error}", path.display()))?;
     parse(&bytes, age).ok_or_else(|| format!("`{}` did not provide a token", path.display()))
 }
@@ -29,12 +30,15 @@ pub(super) async fn from_file(path: &Path) -> Result<Fetched, String> {
 pub(super) async fn from_command(words: &[impl AsRef<str>]) -> Result<Fetched, String> {
     let (name, arguments) = words.split_first().ok_or("no command")?;
     let name = name.as_ref();
+
     let mut command = Command::new(name);
     command.args(arguments.iter().map(AsRef::as_ref)).stdin(Stdio::null()).kill_on_drop(true);
     let output = command.output().await.map_err(|error| format!("`{name}`: {error}"))?;
+
     if !output.status.success() {
         return Err(format!("`{name}` failed ({}). Run it by hand to see why", output.status));
     }
+
     parse(&output.stdout, Duration::ZERO).ok_or_else(|| format!("`{name}` did not provide a token"))
 }
 
@@ -43,22 +47,29 @@ pub(super) fn parse(bytes: &[u8], age: Duration) -> Option<Fetched> {
     let text = trimmed(bytes);
     let (token, lifetime) = match serde_json::from_str(&text) {
         Ok(json @ Value::Object(_)) => {
-            (TOKEN_FIELDS.iter().find_map(|name| json[name].as_str())?.to_owned(), lifetime(&json, age))
+            let token = TOKEN_FIELDS.iter().find_map(|name| json[name].as_str())?;
+            (token.to_owned(), lifetime(&json, age))
         }
         Ok(Value::String(token)) => (token, None),
         _ => (text, None),
     };
+
     Some(Fetched { credential: Credential::bearer(&token)?, lifetime })
 }
 
 fn lifetime(json: &Value, age: Duration) -> Option<Duration> {
     // Some tools write 0 for a token that does not expire.
     let number = |value: &Value| value.as_f64().or_else(|| value.as_str()?.parse().ok()).filter(|n: &f64| *n > 0.0);
+
     let expiry = EXPIRY_FIELDS.iter().find_map(|name| match number(&json[name]) {
-        Some(time) => Timestamp::from_millisecond(if time > MILLISECONDS_FROM { time } else { time * 1e3 } as i64).ok(),
+        Some(time) => {
+            let milliseconds = if time > MILLISECONDS_FROM { time } else { time * 1e3 };
+            Timestamp::from_millisecond(milliseconds as i64).ok()
+        }
         // A time without a zone, such as `expiresOn` of `az`, is not used. Go writes the year 1 for no expiry.
         None => json[name].as_str()?.parse().ok().filter(|time| *time > Timestamp::UNIX_EPOCH),
     });
+
     let relative = number(&json["expires_in"]).and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
     expiry.map(time_until).or(relative.map(|lifetime| lifetime.saturating_sub(age)))
 }

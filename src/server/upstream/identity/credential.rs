@@ -22,6 +22,7 @@ impl Credential {
         if token.is_empty() || token.contains(char::is_whitespace) {
             return None;
         }
+
         let mut value = HeaderValue::from_str(&format!("Bearer {token}")).ok()?;
         value.set_sensitive(true);
         Some(Self::Bearer(value))

@@ -39,6 +39,7 @@ impl Reply {
         let is_code = |code: &&str| {
             code.len() <= MAX_CODE && code.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.:".contains(&byte))
         };
+
         let Self { host, status, .. } = self;
         match code.filter(is_code) {
             Some(code) => format!("{host} returned {} {code}", status.as_u16()),
@@ -55,6 +56,7 @@ pub(in crate::server) fn get(uri: Uri) -> Request<Bytes> {
 
 pub(super) fn form(uri: Uri, fields: &[(&str, &str)]) -> Request<Bytes> {
     let fields = fields.iter().map(|(name, value)| format!("{name}={}", utf8_percent_encode(value, ESCAPED)));
+
     let mut request = get(uri);
     *request.method_mut() = Method::POST;
     *request.body_mut() = fields.collect::<Vec<_>>().join("&").into();
@@ -69,11 +71,14 @@ pub(in crate::server) async fn send(client: &Client, request: Request<Bytes>) ->
             Failure::Unreachable(why) | Failure::Broken(why) => why,
             _ => "no response".to_owned(),
         })?;
+
         let status = response.status();
         let body = Limited::new(response.into_body(), MAX_RESPONSE).collect().await;
         Ok((status, body.map_err(|_| "the response is incomplete or too large".to_owned())?.to_bytes()))
     };
-    match tokio::time::timeout(TIMEOUT, exchange).await.unwrap_or_else(|_| Err(format!("no response in {TIMEOUT:?}"))) {
+
+    let result = tokio::time::timeout(TIMEOUT, exchange).await;
+    match result.unwrap_or_else(|_| Err(format!("no response in {TIMEOUT:?}"))) {
         Ok((status, body)) => Ok(Reply { host, status, body }),
         Err(why) => Err(format!("{host}: {why}")),
     }
@@ -83,10 +88,14 @@ pub(in crate::server) async fn send(client: &Client, request: Request<Bytes>) ->
 pub(super) async fn access_token(client: &Client, request: Request<Bytes>) -> Result<Fetched, String> {
     let reply = send(client, request).await?;
     let json = reply.json();
+
     let has_token = reply.status.is_success() && json["access_token"].is_string();
-    has_token.then(|| bearer::parse(&reply.body, Duration::ZERO)).flatten().ok_or_else(|| {
-        // Entra ID adds an AADSTS error number, which operators can look up in its documentation.
-        let number = json["error_codes"][0].as_u64().map(|number| format!(":AADSTS{number}")).unwrap_or_default();
-        reply.error(json["error"].as_str().map(|code| format!("{code}{number}")).as_deref())
-    })
+    if has_token && let Some(fetched) = bearer::parse(&reply.body, Duration::ZERO) {
+        return Ok(fetched);
+    }
+
+    // Entra ID adds an AADSTS error number, which operators can look up in its documentation.
+    let number = json["error_codes"][0].as_u64().map(|number| format!(":AADSTS{number}")).unwrap_or_default();
+    let code = json["error"].as_str().map(|code| format!("{code}{number}"));
+    Err(reply.error(code.as_deref()))
 }

@@ -40,18 +40,22 @@ pub(super) async fn fetch(credentials: Option<&str>, client: &Client) -> Result<
 /// Uses the login of `gcloud auth application-default` if there is one, or else the metadata server or `gcloud` itself.
 async fn default_credentials(client: &Client) -> Result<Fetched, String> {
     let folder = environment("CLOUDSDK_CONFIG").map(PathBuf::from);
-    if let Some(folder) = folder.or_else(|| Some(std::env::home_dir()?.join(".config/gcloud")))
-        && let Some(path) = Some(folder.join("application_default_credentials.json")).filter(|path| path.exists())
+    let folder = folder.or_else(|| Some(std::env::home_dir()?.join(".config/gcloud")));
+    let login = folder.map(|folder| folder.join("application_default_credentials.json"));
+    if let Some(path) = login
+        && path.exists()
     {
         // The other sources may be another identity.
         let json =
             tokio::fs::read(path).await.map_err(|error| format!("the credentials file cannot be read: {error}"))?;
         return exchange(&json, client).await;
     }
+
     let of_metadata = match metadata(client).await {
         Err(why) => why,
         token => return token,
     };
+
     bearer::from_command(&["gcloud", "auth", "print-access-token", "--quiet"]).await.map_err(|why| {
         format!(
             "no credentials were found ({of_metadata}; {why}). Set GOOGLE_APPLICATION_CREDENTIALS, or give the pod a \
@@ -65,6 +69,7 @@ async fn metadata(client: &Client) -> Result<Fetched, String> {
     let uri = format!("http://{host}/computeMetadata/v1/instance/service-accounts/default/token");
     let mut request = endpoint::get(uri.parse().map_err(|_| "GCE_METADATA_HOST is not a host name")?);
     request.headers_mut().insert("metadata-flavor", HeaderValue::from_static("Google"));
+
     endpoint::access_token(client, request).await
 }
 
@@ -74,6 +79,7 @@ async fn exchange(json: &[u8], client: &Client) -> Result<Fetched, String> {
     let field = |name: &str| json[name].as_str().ok_or_else(|| format!("the credentials have no {name}"));
     let audience = field("token_uri").unwrap_or(TOKEN_URI);
     let uri: Uri = audience.parse().map_err(|_| "the token_uri of the credentials is not a URL")?;
+
     let request = if let Ok(key) = field("private_key") {
         let assertion = assertion(field("client_email")?, key, audience)
             .ok_or("the private_key of the credentials is not an RSA key in PKCS #8")?;
@@ -86,6 +92,7 @@ async fn exchange(json: &[u8], client: &Client) -> Result<Fetched, String> {
                     token file or a token command"
             .into());
     };
+
     endpoint::access_token(client, request).await
 }
 
@@ -93,10 +100,12 @@ async fn exchange(json: &[u8], client: &Client) -> Result<Fetched, String> {
 fn assertion(email: &str, pem: &str, audience: &str) -> Option<String> {
     let key = PrivatePkcs8KeyDer::from_pem_slice(pem.as_bytes()).ok()?;
     let key = RsaKeyPair::from_pkcs8(key.secret_pkcs8_der()).ok()?;
+
     let now = Timestamp::now().as_second();
     let claims = json!({"iss": email, "aud": audience, "scope": SCOPE, "iat": now, "exp": now + ASSERTION_LIFETIME});
     let parts = [json!({"alg": "RS256", "typ": "JWT"}), claims].map(|part| URL_SAFE_NO_PAD.encode(part.to_string()));
     let message = parts.join(".");
+
     let mut signature = vec![0; key.public().modulus_len()];
     key.sign(&RSA_PKCS1_SHA256, &SystemRandom::new(), message.as_bytes(), &mut signature).ok()?;
     Some(format!("{message}.{}", URL_SAFE_NO_PAD.encode(signature)))

@@ -59,16 +59,21 @@ impl Token {
             }
             _ => (name, ENDPOINT_INTERVAL, telemetry.credential_states()),
         };
-        let (source, client) = (Arc::new(source.clone()), Arc::new(Mutex::new(client.clone())));
-        let shared = (Arc::clone(&source), Arc::clone(&client));
+
+        let source = Arc::new(source.clone());
+        let client = Arc::new(Mutex::new(client.clone()));
+
+        let task_source = Arc::clone(&source);
+        let task_client = Arc::clone(&client);
         let refreshed = Refreshed::spawn(Refresh { name, max_interval, state: states.add() }, move || {
-            let source = Arc::clone(&shared.0);
-            let client = shared.1.lock().ignore_poison().clone();
+            let source = Arc::clone(&task_source);
+            let client = task_client.lock().ignore_poison().clone();
             async move {
                 let fetched = timeout(FETCH_TIMEOUT, fetch(&source, &client)).await;
                 fetched.unwrap_or_else(|_| Err(format!("{source}: no credential in {FETCH_TIMEOUT:?}")))
             }
         });
+
         Self { source, client, refreshed }
     }
 
@@ -96,6 +101,7 @@ impl Tokens {
         if let Some(token) = find(&self.current) {
             return token;
         }
+
         let token = find(&self.previous).unwrap_or_else(|| Token::new(source, client, telemetry));
         *token.client.lock().ignore_poison() = client.clone();
         self.current.push(token.clone());

@@ -103,6 +103,7 @@ impl Refreshed {
         let mut latest = self.latest.clone();
         let latest = latest.wait_for(|latest| latest.lease.is_some() || latest.error.is_some()).await;
         let latest = latest.map_err(|_| "token: the refresh task has ended")?;
+
         let lease = latest.lease.as_ref().filter(|lease| lease.is_usable()).cloned();
         lease.ok_or_else(|| latest.error.clone().unwrap_or_else(|| "token: expired, and no new one has arrived".into()))
     }
@@ -115,6 +116,7 @@ impl Refresh {
     {
         let mut backoff = MIN_INTERVAL;
         let mut next_early_fetch = Instant::now();
+
         loop {
             let started = Instant::now();
             let fetched = fetch().await.and_then(|fetched| match fetched.lifetime {
@@ -123,6 +125,7 @@ impl Refresh {
                 }
                 _ => Ok(fetched),
             });
+
             let delay = match fetched {
                 Ok(fetched) => {
                     backoff = MIN_INTERVAL;
@@ -137,6 +140,7 @@ impl Refresh {
                     delay
                 }
             };
+
             // Only the current lease is watched, so late rejections of an earlier one cause no fetch.
             let lease = latest.borrow().lease.clone();
             let rejection = async {
@@ -155,8 +159,10 @@ impl Refresh {
         let usable_for = fetched.lifetime.map(|lifetime| lifetime - EXPIRY_MARGIN.min(lifetime / 10));
         let usable_until = usable_for.and_then(|usable_for| started.checked_add(usable_for));
         let lease = Lease { credential: fetched.credential, usable_until, rejected: Notify::new() };
+
         self.state.accept();
-        if latest.send_replace(Latest { lease: Some(Arc::new(lease)), error: None }).error.is_some() {
+        let was_failing = latest.send_replace(Latest { lease: Some(Arc::new(lease)), error: None }).error.is_some();
+        if was_failing {
             tracing::info!(event = "token_recovered", source = self.name, "credential refresh works again");
         }
     }
@@ -165,6 +171,7 @@ impl Refresh {
         if latest.borrow().error.as_ref() != Some(&why) {
             tracing::warn!(event = "token_failing", %why, "credential refresh failed: {why}");
         }
+
         self.state.reject(&self.name, why.clone());
         latest.send_modify(|latest| latest.error = Some(why));
     }
