@@ -132,6 +132,7 @@ impl Callers {
             deployments: RwLock::default(),
             versions: SettingsVersions::default(),
         };
+
         callers.replace(&config.callers)?;
         Ok(callers)
     }
@@ -150,46 +151,27 @@ impl Callers {
     /// Applies the file again if one of its rules has expired by `now`.
     pub(in crate::server) fn expire_rules(&self, now: Timestamp) {
         let mut expiring = self.expiring.lock().ignore_poison();
-        if let Some(read) = expiring.take_if(|_| self.table().valid_until.is_some_and(|time| time <= now)) {
-            match self.apply(&read, now) {
-                Ok(()) => *expiring = self.table().valid_until.map(|_| read),
-                Err(error) => tracing::error!(%error, "an expired rule of the callers file could not be removed"),
-            }
+        let has_expired = |_: &mut callers::Callers| self.table().valid_until.is_some_and(|time| time <= now);
+        let Some(read) = expiring.take_if(has_expired) else { return };
+
+        match self.apply(&read, now) {
+            Ok(()) => *expiring = self.table().valid_until.map(|_| read),
+            Err(error) => tracing::error!(%error, "an expired rule of the callers file could not be removed"),
         }
     }
 
     fn apply(&self, read: &callers::Callers, now: Timestamp) -> Result<(), StartError> {
-        let mut templates = Vec::new();
-        let shows_rules = read.rules.iter().any(|rule| rule.expires.is_some() || rule.patterns().next().is_some());
-        for (index, rule) in
-            read.rules.iter().enumerate().filter(|(_, rule)| rule.has_limits() && !rule.has_expired(now))
-        {
-            // Rules with the same labels share a name, so a caller that moves between them keeps its usage.
-            let limits = self.limits(&rule.labels.join(" x "), (&rule.quotas, &rule.budgets), &rule.observed)?;
-            let limits = Limits { rule: shows_rules.then_some(index), expires: rule.expires, ..limits };
-            Template::of(&mut templates, &rule.labels).add(rule, &Arc::new(limits));
-        }
-        let mut enforced_groups = [Vec::new(), Vec::new()];
-        for rule in read.rules_at(now).filter(|rule| rule.labels.iter().any(|label| read.model_groups.define(label))) {
-            for (templates, is_enforced) in enforced_groups.iter_mut().zip(rule.enforces()) {
-                is_enforced.inspect(|it| Template::of(templates, &rule.labels).add(rule, it));
-            }
-        }
-        let mut keys = Vec::new();
-        for (hash, known) in &read.keys {
-            let own = known
-                .has_limits()
-                .then(|| self.limits(KEY, (&known.quotas, &known.budgets), &known.observed))
-                .transpose()?;
-            keys.push((*hash, Key { known: known.clone(), own }));
-        }
+        let templates = self.templates(read, now)?;
+        let enforced_groups = enforced_groups(read, now);
+        let keys = self.keys(read)?;
         let identity_headers = read.keys.values().flat_map(|known| known.headers.values().cloned()).collect();
-        let (slot_rules, keys) = (SlotRules::new(&self.limiter, read, now)?, keys.into_iter().collect());
+        let slot_rules = SlotRules::new(&self.limiter, read, now)?;
+
         // The issuers change first, so that a JWT of a removed issuer is never paired with the new table.
         self.verifier.set_issuers(&read.issuers);
-        let limits_models = read
-            .rules_at(now)
-            .any(|rule| rule.labels.iter().any(|it| it == MODEL || read.model_groups.define(it)) && rule.rejects());
+
+        let depends_on_model = |label: &String| label == MODEL || read.model_groups.define(label);
+        let limits_models = read.rules_at(now).any(|rule| rule.labels.iter().any(depends_on_model) && rule.rejects());
         let issuers = read.issuers.clone();
         let known = CallerTable {
             templates,
@@ -203,16 +185,52 @@ impl Callers {
             enforced_groups,
             valid_until: read.rules_at(now).filter_map(|rule| rule.expires).min(),
         };
+
         let overruns = read.overruns.unwrap_or(self.default_overruns);
         if overruns != self.estimates.overruns() {
             self.telemetry.held_by_bounds.clear();
         }
         self.estimates.set_overruns(overruns);
         self.observed_estimates.set_overruns(overruns);
+
         *self.known.write().ignore_poison() = Arc::new(known);
         self.versions.advance();
         self.telemetry.requests().set_listed_teams(read.teams());
         Ok(())
+    }
+
+    /// Defines the limits of the rules that have not expired.
+    fn templates(&self, read: &callers::Callers, now: Timestamp) -> Result<Vec<Template<Arc<Limits>>>, CallersError> {
+        let shows_rules = read.rules.iter().any(|rule| rule.expires.is_some() || rule.patterns().next().is_some());
+
+        let mut templates = Vec::new();
+        for (index, rule) in read.rules.iter().enumerate() {
+            if !rule.has_limits() || rule.has_expired(now) {
+                continue;
+            }
+
+            // Rules with the same labels share a name, so a caller that moves between them keeps its usage.
+            let limits = self.limits(&rule.labels.join(" x "), &rule.quotas, &rule.budgets, &rule.observed)?;
+            let limits = Limits { rule: shows_rules.then_some(index), expires: rule.expires, ..limits };
+            Template::of(&mut templates, &rule.labels).add(rule, &Arc::new(limits));
+        }
+
+        Ok(templates)
+    }
+
+    /// Returns the file's keys, and defines the limits that they have of their own.
+    fn keys(&self, read: &callers::Callers) -> Result<BTreeMap<KeyHash, Key>, CallersError> {
+        let mut keys = Vec::new();
+        for (hash, known) in &read.keys {
+            let own = if known.has_limits() {
+                Some(self.limits(KEY, &known.quotas, &known.budgets, &known.observed)?)
+            } else {
+                None
+            };
+            keys.push((*hash, Key { known: known.clone(), own }));
+        }
+
+        Ok(keys.into_iter().collect())
     }
 
     /// Returns the value of `overruns` that is in effect.
@@ -223,26 +241,31 @@ impl Callers {
     fn limits(
         &self,
         name: &str,
-        (quotas, dollars): (&[Quota], &[Budget]),
+        quotas: &[Quota],
+        dollars: &[Budget],
         observed: &Option<Box<Observed>>,
     ) -> Result<Limits, CallersError> {
         let callers = (!quotas.is_empty()).then(|| self.limiter.callers(name, quotas.iter().copied())).transpose()?;
         let callers = callers.map(|callers| callers.at_most(self.max_callers).with_fleet_figures());
+
         let budgets = (!dollars.is_empty()).then(|| budgets::define(&self.limiter, name, dollars)).transpose()?;
         let budgets = budgets.map(|budgets| budgets.at_most(self.max_callers));
         if budgets.is_some() {
             self.telemetry.count_nearly_spent(name, 0);
         }
+
         let none = Observed::default();
-        let Observed { quotas, budgets: dollars, .. } = observed.as_deref().unwrap_or(&none);
+        let Observed { quotas: observed_quotas, budgets: observed_dollars, .. } = observed.as_deref().unwrap_or(&none);
         let accounts = |is_observed: bool, estimates: &Arc<CallerEstimates>| {
-            let has_mode = |quota| dollars.iter().any(|budget| budget.quota() == quota) == is_observed;
+            let quota_has_mode = |quota| observed_quotas.contains(&quota) == is_observed;
+            let budget_has_mode = |quota| observed_dollars.iter().any(|budget| budget.quota() == quota) == is_observed;
             Accounts {
-                callers: callers.as_ref().and_then(|all| all.subset(|quota| quotas.contains(&quota) == is_observed)),
-                budgets: budgets.as_ref().and_then(|all| all.0.subset(has_mode)).map(Budgets),
+                callers: callers.as_ref().and_then(|all| all.subset(quota_has_mode)),
+                budgets: budgets.as_ref().and_then(|all| all.0.subset(budget_has_mode)).map(Budgets),
                 estimates: Arc::clone(estimates),
             }
         };
+
         let observed = observed.is_some().then(|| Box::new(accounts(true, &self.observed_estimates)));
         Ok(Limits {
             each: name.into(),
@@ -281,11 +304,13 @@ impl Callers {
     ) -> Result<(), Refusal> {
         let Some(Authenticated { identity, table, group }) = caller else { return Ok(()) };
         let Some(label) = table.access.missing_label(identity, headers, group.as_deref()) else { return Ok(()) };
+
         self.telemetry.count_missing_label(label);
         if !table.access.rejects_missing {
             self.missing_labels.warn(identity, label);
             return Ok(());
         }
+
         let header = identity.entry.headers.get(label);
         let advice =
             header.map_or("Ask the proxy's operator".into(), |header| format!("Send it in the header {header}"));
@@ -299,7 +324,8 @@ impl Callers {
     /// If the JWT is not accepted.
     pub(in crate::server) async fn by_jwt(&self, headers: &HeaderMap) -> Result<Option<Authenticated>, Refusal> {
         let table = self.known();
-        let Some(jwt) = presented(headers).find(|it| self.verifier.is_jwt(it)) else { return Ok(None) };
+        let Some(jwt) = presented(headers).find(|credential| self.verifier.is_jwt(credential)) else { return Ok(None) };
+
         let (hash, entry) = self.verifier.verify(jwt).await?;
         Ok(Some(Authenticated { identity: Identity { hash, entry, models: Vec::new() }, table, group: None }))
     }
@@ -320,6 +346,7 @@ impl Callers {
         if is_untrusted {
             self.telemetry.ignored_name();
         }
+
         let Some(Authenticated { identity, table, group }) = caller else { return Payers::default() };
         table.payers(identity, headers, ModelLabels { model, group: group.as_deref() })
     }
@@ -327,9 +354,8 @@ impl Callers {
     /// Counts a request that some limit rejected, for each caller that it would have been charged to.
     pub(in crate::server) fn count_rejection(&self, caller: Option<&Authenticated>, headers: &HeaderMap, model: &str) {
         let Some(Authenticated { identity, table, group }) = caller else { return };
-        table
-            .payers(identity, headers, ModelLabels { model, group: group.as_deref() })
-            .count_rejection(&*self.telemetry);
+        let payers = table.payers(identity, headers, ModelLabels { model, group: group.as_deref() });
+        payers.count_rejection(&*self.telemetry);
     }
 
     /// Returns the number of callers, or `usize::MAX` if there is an issuer, or if the only API key belongs to a gateway
@@ -351,6 +377,7 @@ impl Callers {
         if !table.is_outdated() {
             return table;
         }
+
         self.expire_rules(Timestamp::now());
         self.table()
     }
@@ -358,6 +385,22 @@ impl Callers {
     fn table(&self) -> Arc<CallerTable> {
         Arc::clone(&self.known.read().ignore_poison())
     }
+}
+
+/// Returns the value of [`CallerTable::enforced_groups`].
+fn enforced_groups(read: &callers::Callers, now: Timestamp) -> [Vec<Template<bool>>; 2] {
+    let of_groups = read.rules_at(now).filter(|rule| rule.labels.iter().any(|label| read.model_groups.define(label)));
+
+    let mut enforced = [Vec::new(), Vec::new()];
+    for rule in of_groups {
+        for (templates, is_enforced) in enforced.iter_mut().zip(rule.enforces()) {
+            if let Some(is_enforced) = is_enforced {
+                Template::of(templates, &rule.labels).add(rule, &is_enforced);
+            }
+        }
+    }
+
+    enforced
 }
 
 impl Authenticated {
@@ -370,6 +413,7 @@ impl Authenticated {
             let message = format!("This API key expired at {time}. Ask the proxy's operator for a new one.");
             return Err(invalid_key(message).recorded(Outcome::Expired));
         }
+
         self.identity.models = self.table.access.models(&self.identity, headers)?;
         Ok(self)
     }
@@ -378,11 +422,13 @@ impl Authenticated {
     pub(in crate::server) fn budgets(&self, headers: &HeaderMap) -> Vec<BudgetPayer> {
         let payers = |group| self.table.payers(&self.identity, headers, ModelLabels { model: "", group }).budgets;
         let mut all = payers(None);
+
         for group in self.table.groups.names() {
             let mut more = payers(Some(group));
             more.retain(|payer| all.iter().all(|known| known.owner != payer.owner));
             all.extend(more);
         }
+
         all
     }
 }
@@ -396,6 +442,7 @@ impl CallerTable {
         if self.keys.is_empty() {
             return None;
         }
+
         // The lookup is by hash, so its timing reveals nothing about valid keys.
         presented(headers).find_map(|presented| {
             let hash: KeyHash = digest(&SHA256, presented).as_ref().try_into().ok()?;
@@ -405,24 +452,29 @@ impl CallerTable {
 
     /// Returns whether a request has an identity header that its API key is not allowed to use.
     fn has_untrusted_identity(&self, identity: Option<&Identity>, headers: &HeaderMap) -> bool {
-        let mut named = self.identity_headers.iter().filter(|header| headers.contains_key(*header));
-        named.any(|header| !identity.is_some_and(|it| it.entry.headers.values().any(|own| own == header)))
+        let may_use = |header: &HeaderName| {
+            identity.is_some_and(|identity| identity.entry.headers.values().any(|own| own == header))
+        };
+        self.identity_headers.iter().any(|header| headers.contains_key(header) && !may_use(header))
     }
 
     /// Returns the callers to charge for a request: one for each per-caller limit whose labels the request has.
     fn payers(&self, Identity { hash, entry, .. }: &Identity, headers: &HeaderMap, model: ModelLabels<'_>) -> Payers {
-        let own = entry.has_limits().then(|| self.keys.get(hash)?.own.as_ref()).flatten();
+        let own = if entry.has_limits() { self.keys.get(hash).and_then(|key| key.own.as_ref()) } else { None };
         let templates = self.templates.iter().filter(|template| own.is_none() || template.labels != [KEY]);
-        let mut payers = Payers { slots: self.slot_rules.of((hash, entry), headers, model), ..Payers::default() };
+
+        let mut payers = Payers { slots: self.slot_rules.of(hash, entry, headers, model), ..Payers::default() };
         if let Some(own) = own {
             own.add_payers(&[KEY.to_owned()], &[&hash[..]], entry, &mut payers);
         }
+
         for template in templates {
             let Some(values) = entry.values(hash, &template.labels, headers, model) else { continue };
             if let Some(limits) = template.get(&values) {
                 limits.add_payers(&template.labels, &values, entry, &mut payers);
             }
         }
+
         payers
     }
 }
@@ -431,8 +483,10 @@ impl Limits {
     /// Adds the accounts to charge for these label values.
     fn add_payers(&self, labels: &[String], values: &[&[u8]], key: &KeyEntry, payers: &mut Payers) {
         self.recent.record(values);
+
         let shown =
             CallerLabels { each: Arc::clone(&self.each), who: callers::display_name(labels, values, key).into() };
+
         for (Accounts { callers, budgets, estimates }, is_observed) in self.by_mode() {
             if let Some(all) = budgets {
                 let owner = Owner::Caller(shown.clone());
@@ -443,6 +497,7 @@ impl Limits {
                     estimates: Some(Arc::clone(estimates)),
                 });
             }
+
             if let Some(all) = callers {
                 let payers = if is_observed { &mut payers.observed } else { &mut payers.enforced };
                 payers.push(Payer {

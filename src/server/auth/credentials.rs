@@ -71,6 +71,7 @@ impl Credentials {
 
     fn contains(&self, presented: &[u8]) -> bool {
         let presented = hash(&self.keys, presented);
+
         // Constant time: every hash is compared in full, even after a match.
         let hashes = self.hashes.read().ignore_poison();
         let found = hashes.iter().fold(0u64, |found, known| {

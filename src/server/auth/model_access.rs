@@ -33,7 +33,10 @@ impl<'a> ModelAccess<'a> {
 
     /// Returns the lists of the caller's credential and of its rules. A model must be in all of them.
     fn lists(self) -> impl Iterator<Item = &'a AllowedModels> {
-        self.identity.into_iter().flat_map(|it| it.entry.models.iter().chain(it.models.iter().map(|list| &**list)))
+        self.identity.into_iter().flat_map(|identity| {
+            let of_rules = identity.models.iter().map(|list| &**list);
+            identity.entry.models.iter().chain(of_rules)
+        })
     }
 
     pub(in crate::server) fn allows(self, model: &str) -> bool {
@@ -48,6 +51,7 @@ impl<'a> ModelAccess<'a> {
         if self.allows(model) {
             return Ok(());
         }
+
         let names = Vec::from_iter(self.names());
         let choices = match names.len() {
             0 => "It may not use any model that is served here".to_owned(),
@@ -62,7 +66,11 @@ impl<'a> ModelAccess<'a> {
         if self.lists().next().is_none() {
             return Ok(());
         }
-        forbidden_tool_model(&call.body, bulk, &|model| self.allows(model)).map_or(Ok(()), |it| self.check(&it))?;
+
+        if let Some(model) = forbidden_tool_model(&call.body, bulk, &|model| self.allows(model)) {
+            self.check(&model)?;
+        }
+
         let Some(field) = call.other_model_field() else { return Ok(()) };
         let action = if field == "model" { "Send `model` only once".into() } else { format!("Remove `{field}`") };
         let message =
@@ -72,14 +80,24 @@ impl<'a> ModelAccess<'a> {
 
     /// Rejects a forwarded path or query that names a model which the caller may not use.
     pub(in crate::server) fn check_url(self, path: &str, query: Option<&str>) -> Result<(), Refusal> {
-        let named = self.lists().next().map(|_| url_models(path, query.unwrap_or_default()));
-        named.iter().flatten().try_for_each(|model| self.check(model))
+        if self.lists().next().is_none() {
+            return Ok(());
+        }
+
+        for model in url_models(path, query.unwrap_or_default()) {
+            self.check(&model)?;
+        }
+        Ok(())
     }
 
     /// Rejects work that can use any model of a provider account, such as a batch, unless the caller may too.
     pub(in crate::server) fn check_unrestricted(self) -> Result<(), Refusal> {
+        if self.lists().next().is_none() {
+            return Ok(());
+        }
+
         let message = "This API key is restricted to some models, and this endpoint can use any. Use another key.";
-        self.lists().next().map_or(Ok(()), |_| Err(forbidden(message.into(), None)))
+        Err(forbidden(message.into(), None))
     }
 
     /// Removes the fallbacks that the caller may not use.
@@ -93,7 +111,7 @@ impl<'a> ModelAccess<'a> {
     pub(in crate::server) fn names(self) -> BTreeSet<&'a str> {
         let mut names = self.models.names();
         // A listed name may be served by a wildcard.
-        names.extend(self.lists().flat_map(AllowedModels::names).filter(|it| self.models.get(it).is_some()));
+        names.extend(self.lists().flat_map(AllowedModels::names).filter(|name| self.models.get(name).is_some()));
         names.retain(|name| self.allows(name));
         names
     }
@@ -108,6 +126,7 @@ impl<'a> ModelAccess<'a> {
         let is_allowed = move |backend: &&Backend| {
             self.lists().all(|allowed| allowed.allows(&backend.configured, &backend.configured.model))
         };
+
         let listed = self.lists().flat_map(AllowedModels::names).filter(move |name| self.allows(name));
         let listed = listed.filter_map(|name| self.models.get(name)).flat_map(|routes| routes.all());
         self.models.all().filter(is_allowed).chain(listed)

@@ -28,6 +28,7 @@ impl Addresses {
             Self::NONE => Some(hash),
             _ => (seen != hash && seen != Self::SEVERAL).then_some(Self::SEVERAL),
         };
+
         let (Ok(before) | Err(before)) = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, change);
         before == Self::NONE || before == hash
     }

@@ -37,20 +37,29 @@ impl AccessRules {
             has_groups: !file.model_groups.is_empty(),
             ..Self::default()
         };
+
         for rule in file.rules_at(now) {
             let has_access = rule.models.is_some() || rule.is_blocked.is_some();
             if has_access || rule.rejects() {
-                let entries = rule.patterns().cloned().map(Some).chain(rule.only.is_empty().then_some(None));
-                this.required.extend(entries.map(|entry| (rule.labels.clone(), entry)));
+                for pattern in rule.patterns() {
+                    this.required.insert((rule.labels.clone(), Some(pattern.clone())));
+                }
+                if rule.only.is_empty() {
+                    this.required.insert((rule.labels.clone(), None));
+                }
             }
+
             if let Some(is_blocked) = rule.is_blocked {
-                Template::of(&mut this.blocked, &rule.labels).add_merging(rule, &is_blocked, |it| *it |= is_blocked);
+                let template = Template::of(&mut this.blocked, &rule.labels);
+                template.add_merging(rule, &is_blocked, |earlier| *earlier |= is_blocked);
             }
+
             if let Some(list) = &rule.models {
-                Template::of(&mut this.models, &rule.labels)
-                    .add_merging(rule, &vec![Arc::clone(list)], |it| it.push(Arc::clone(list)));
+                let template = Template::of(&mut this.models, &rule.labels);
+                template.add_merging(rule, &vec![Arc::clone(list)], |lists| lists.push(Arc::clone(list)));
             }
         }
+
         this.blocked.sort_by(|a, b| a.labels.cmp(&b.labels));
         this
     }
@@ -61,14 +70,17 @@ impl AccessRules {
     /// If a rule blocks it.
     pub(super) fn models(&self, caller: &Identity, headers: &HeaderMap) -> Result<Vec<Arc<AllowedModels>>, Refusal> {
         let values = |labels| caller.entry.values(&caller.hash, labels, headers, ModelLabels::default());
-        if let Some(rule) =
-            self.blocked.iter().find(|it| values(&it.labels).is_some_and(|own| it.get(&own) == Some(&true)))
-        {
+
+        let blocking =
+            self.blocked.iter().find(|rule| values(&rule.labels).is_some_and(|own| rule.get(&own) == Some(&true)));
+        if let Some(rule) = blocking {
             let message = format!("This {} is blocked. Ask the proxy's operator.", rule.labels.join(" x "));
             return Err(Refusal::invalid(StatusCode::FORBIDDEN, message, None, Some("caller_blocked"))
                 .recorded(Outcome::Blocked));
         }
-        Ok(self.models.iter().filter_map(|it| it.get(&values(&it.labels)?)).flatten().cloned().collect())
+
+        let lists = self.models.iter().filter_map(|rule| rule.get(&values(&rule.labels)?));
+        Ok(lists.flatten().cloned().collect())
     }
 
     /// Returns a label that a request lacks, and with any value of which a rule would apply to it. Rules for each key
@@ -80,15 +92,22 @@ impl AccessRules {
                 let listed = pattern.as_ref().map(|entry| &entry[index][..]).filter(|listed| *listed != b"*");
                 let value = match label.as_str() {
                     MODEL => continue,
-                    KEY => Some((!caller.is_gateway()).then_some(&caller.hash[..])?),
+                    KEY if caller.is_gateway() => return None,
+                    KEY => Some(&caller.hash[..]),
                     MODEL_GROUP if self.has_groups => Some(group?.as_bytes()),
                     label => caller.label(label, headers),
                 };
-                match listed {
-                    Some(listed) if !value_matches(label, listed, value?) => return None,
-                    _ => missing = missing.or(value.is_none().then_some(label.as_str())),
+
+                if let Some(listed) = listed
+                    && !value_matches(label, listed, value?)
+                {
+                    return None;
+                }
+                if value.is_none() && missing.is_none() {
+                    missing = Some(label.as_str());
                 }
             }
+
             missing
         })
     }
@@ -100,8 +119,10 @@ pub(super) struct MissingLabelLog(Mutex<BTreeMap<KeyHash, Instant>>);
 
 impl MissingLabelLog {
     pub(super) fn warn(&self, caller: &Identity, label: &str) {
-        let (mut logged, now) = (self.0.lock().ignore_poison(), Instant::now());
+        let mut logged = self.0.lock().ignore_poison();
+        let now = Instant::now();
         logged.retain(|_, at| now - *at < LOG_INTERVAL);
+
         if logged.len() < MAX_LOGGED && !logged.contains_key(&caller.hash) {
             logged.insert(caller.hash, now);
             tracing::warn!(

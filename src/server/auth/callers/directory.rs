@@ -26,6 +26,7 @@ impl Callers {
         pairs.sort();
         let labels: Vec<String> = pairs.iter().map(|(label, _)| label.clone()).collect();
         known.check_rule(&labels)?;
+
         // The file does not list the callers that use JWTs, so their hashes are known only from recent requests.
         let recent = if known.issuers.is_empty() { Vec::new() } else { self.recent.of(&labels.join(" x ")).list() };
         let at = labels.iter().position(|label| label == KEY);
@@ -34,29 +35,36 @@ impl Callers {
             if label == KEY { known.hash(&value, &hashes) } else { Ok(value.into()) }
         };
         let values: LabelValues = pairs.into_iter().map(value).collect::<Result<_, _>>()?;
+
         let unknown = |problem: &str| {
             let Listing { mut named, unused } = known.listing(&self.limiter, &labels, Vec::new(), MAX_CHOICES);
             named.retain(|values| known.limits(&labels, values).is_some());
             let named = named.iter().map(|values| known.shown(&labels, values).name);
             Problem::unknown(format!("{problem} {}. {}", describe(&labels, &values), choices_and_more(named, unused)))
         };
-        let limits = known.limits(&labels, &values).ok_or_else(|| {
+        let Some(limits) = known.limits(&labels, &values) else {
             let rules = known.rules();
-            let wider = rules.iter().filter(|it| it.len() > labels.len() && labels.iter().all(|own| it.contains(own)));
-            match Vec::from_iter(wider.map(|labels| labels.join(" with "))) {
-                wider if wider.is_empty() || labels == [KEY] => unknown("No limit applies to"),
-                wider => Problem::unknown(format!(
-                    "No limit applies to {} alone. Give a value for each label of a rule. {}",
-                    describe(&labels, &values),
-                    choices(wider)
-                )),
+            let wider =
+                rules.iter().filter(|rule| rule.len() > labels.len() && labels.iter().all(|own| rule.contains(own)));
+            let wider = Vec::from_iter(wider.map(|rule| rule.join(" with ")));
+            if wider.is_empty() || labels == [KEY] {
+                return Err(unknown("No limit applies to"));
             }
-        })?;
+
+            return Err(Problem::unknown(format!(
+                "No limit applies to {} alone. Give a value for each label of a rule. {}",
+                describe(&labels, &values),
+                choices(wider)
+            )));
+        };
+
         let account = Account::new(known.shown(&labels, &values), limits.counters(&values));
+
         // A caller whose keys were revoked may still have usage. Any other name that no key can have is a typo.
         let can_have = |(hash, key): (&KeyHash, &Key)| {
             let has = |(label, value): (&String, &Vec<u8>)| {
-                let is_group = known.groups.define(label) && known.groups.names().any(|it| it.as_bytes() == value);
+                let is_group =
+                    known.groups.define(label) && known.groups.names().any(|group| group.as_bytes() == value);
                 is_group
                     || label == MODEL
                     || key.known.headers.contains_key(label)
@@ -64,8 +72,10 @@ impl Callers {
             };
             labels.iter().zip(&values).all(has)
         };
-        let is_listed =
-            known.templates.iter().any(|it| it.labels == labels && it.listed().any(|listed| *listed == values));
+        let is_listed = known
+            .templates
+            .iter()
+            .any(|template| template.labels == labels && template.listed().any(|listed| *listed == values));
         let is_of_jwt = recent.contains(&values) || jwt_can_have(&known.issuers, &known.groups, &labels, &values);
         if is_listed || is_of_jwt || account.fullness() > (0, 0) || known.keys.iter().any(can_have) {
             Ok(account)
@@ -95,27 +105,34 @@ impl Callers {
     ) -> Result<(Vec<Account>, usize), Problem> {
         let known = self.known();
         let mut rules = known.rules();
+
         if let Some(labels) = labels {
             let mut labels = labels.to_vec();
             labels.sort();
             known.check_rule(&labels)?;
             rules = [labels].into();
         }
-        let (mut all, mut omitted) = (Vec::new(), 0);
+
+        let mut all = Vec::new();
+        let mut omitted = 0;
         for labels in &rules {
             let lists_recent = with_recent || !known.issuers.is_empty();
             let recent = if lists_recent { self.recent.of(&labels.join(" x ")).list() } else { Vec::new() };
             let Listing { named, unused } = known.listing(&self.limiter, labels, recent, max);
             omitted += unused;
+
             for values in named {
                 let Some(limits) = known.limits(labels, &values) else { continue };
                 let counters = limits.counters(&values);
-                all.push((Reverse(fullness(counters.iter().map(|counter| &counter.caller))), labels, values, limits));
+                let fullness = fullness(counters.iter().map(|counter| &counter.caller));
+                all.push((Reverse(fullness), labels, values, limits));
             }
         }
+
         all.sort_by_key(|(fullness, ..)| *fullness);
         let first = all.iter().take(max);
-        let first = first.map(|(_, labels, values, it)| Account::new(known.shown(labels, values), it.counters(values)));
+        let first =
+            first.map(|(_, labels, values, limits)| Account::new(known.shown(labels, values), limits.counters(values)));
         Ok((first.collect(), omitted + all.len().saturating_sub(max)))
     }
 }
@@ -125,15 +142,22 @@ impl Authenticated {
     /// those of all groups are included.
     pub(in crate::server) fn accounts(&self, headers: &HeaderMap, model: Option<&str>) -> Vec<Account> {
         let Self { identity, table, group } = self;
+
         let mut rules = BTreeSet::from([vec![KEY.to_owned()]]);
         rules.extend(table.templates.iter().map(|template| template.labels.clone()));
         rules.retain(|labels| model.is_some() || labels.iter().all(|label| label != MODEL));
-        let pairs = rules.iter().flat_map(|labels| table.groups_for(labels).into_iter().map(move |it| (labels, it)));
-        let pairs = pairs.filter(|(_, it)| model.is_none() || it.is_none() || *it == group.as_deref());
+
+        let pairs =
+            rules.iter().flat_map(|labels| table.groups_for(labels).into_iter().map(move |group| (labels, group)));
+        let pairs = pairs.filter(|(_, of_rule)| model.is_none() || of_rule.is_none() || *of_rule == group.as_deref());
+
         let accounts = pairs.filter_map(|(labels, group)| {
             let of_model = ModelLabels { model: model.unwrap_or_default(), group };
-            let own = (*labels == [KEY]).then(|| vec![&identity.hash[..]]);
-            let values = own.or_else(|| identity.entry.values(&identity.hash, labels, headers, of_model))?;
+            let values = if *labels == [KEY] {
+                vec![&identity.hash[..]]
+            } else {
+                identity.entry.values(&identity.hash, labels, headers, of_model)?
+            };
             let values: LabelValues = values.into_iter().map(<[u8]>::to_vec).collect();
             Some(Account::new(table.shown(labels, &values), table.limits(labels, &values)?.counters(&values)))
         });
@@ -150,9 +174,10 @@ impl CallerTable {
 
     /// Returns the groups that have separate accounts under these labels, or else one `None`.
     fn groups_for(&self, labels: &[String]) -> Vec<Option<&str>> {
-        match labels.iter().any(|label| self.groups.define(label)) {
-            true => self.groups.names().map(Some).collect(),
-            false => vec![None],
+        if labels.iter().any(|label| self.groups.define(label)) {
+            self.groups.names().map(Some).collect()
+        } else {
+            vec![None]
         }
     }
 
@@ -161,6 +186,7 @@ impl CallerTable {
         if rules.contains(labels) {
             return Ok(());
         }
+
         let choices = choices(rules.iter().map(|labels| labels.join(" with ")));
         Err(Problem::unknown(format!(
             "No rule in the callers file has `limits` for these labels. A caller is a label with a value, as in \
@@ -170,7 +196,8 @@ impl CallerTable {
 
     /// Returns the key that is among a caller's values, if any.
     fn key(&self, labels: &[String], values: &LabelValues) -> Option<&Key> {
-        self.keys.get(&values[labels.iter().position(|label| label == KEY)?][..])
+        let at = labels.iter().position(|label| label == KEY)?;
+        self.keys.get(&values[at][..])
     }
 
     /// Returns the limits that requests of this caller are charged to.
@@ -186,16 +213,19 @@ impl CallerTable {
     }
 
     fn shown(&self, labels: &[String], values: &LabelValues) -> AccountUsage {
-        let value: Vec<String> = labels.iter().zip(values).map(|(label, it)| shown_value(label, it).into()).collect();
-        let mut parts: Vec<String> = labels.iter().zip(&value).map(|(label, it)| format!("{label}={it}")).collect();
-        parts.extend(self.key(labels, values).and_then(|key| key.known.owner()).map(|it| format!("({it})")));
+        let value: Vec<String> = labels.iter().zip(values).map(|(label, raw)| shown_value(label, raw).into()).collect();
+        let mut parts: Vec<String> = labels.iter().zip(&value).map(|(label, text)| format!("{label}={text}")).collect();
+        if let Some(owner) = self.key(labels, values).and_then(|key| key.known.owner()) {
+            parts.push(format!("({owner})"));
+        }
+
         let limits = self.limits(labels, values);
         AccountUsage {
             name: parts.join(" "),
             each: labels.to_vec(),
             value,
-            rule: limits.and_then(|it| it.rule).map(|index| format!("callers[{index}]")),
-            rule_expires_at_unix_ms: limits.and_then(|it| it.expires?.as_millisecond().try_into().ok()),
+            rule: limits.and_then(|limits| limits.rule).map(|index| format!("callers[{index}]")),
+            rule_expires_at_unix_ms: limits.and_then(|limits| limits.expires?.as_millisecond().try_into().ok()),
             ..AccountUsage::default()
         }
     }
@@ -208,13 +238,17 @@ impl CallerTable {
         let prefix = prefix.strip_prefix("sha256:").unwrap_or(&prefix);
         let digits: Option<Vec<u32>> = prefix.chars().map(|digit| digit.to_digit(16)).collect();
         let digits = digits.filter(|digits| (MIN_PREFIX..=64).contains(&digits.len()));
+
         let has_prefix = |hash: &KeyHash| {
             let own = hash.iter().flat_map(|byte| [byte >> 4, byte & 15]).map(u32::from);
             digits.as_ref().is_some_and(|digits| own.zip(digits).all(|(own, given)| own == *given))
         };
+
         let matches = |(hash, key): &(&KeyHash, &Key)| key.known.name.as_deref() == Some(given) || has_prefix(hash);
         let listed = self.keys.iter().filter(matches).map(|(hash, _)| hash);
-        let found = Vec::from_iter(BTreeSet::from_iter(listed.chain(recent.iter().filter(|hash| has_prefix(hash)))));
+        let of_recent = recent.iter().filter(|hash| has_prefix(hash));
+        let found = Vec::from_iter(BTreeSet::from_iter(listed.chain(of_recent)));
+
         match found[..] {
             [hash] => Ok(hash.to_vec()),
             [] if digits.is_none() => Err(Problem::invalid(format!(

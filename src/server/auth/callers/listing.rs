@@ -27,49 +27,67 @@ impl CallerTable {
         max: usize,
     ) -> Listing {
         let template = self.templates.iter().find(|template| template.labels == labels);
-        let mut named: BTreeSet<_> = template.iter().flat_map(|it| it.listed().cloned()).chain(recent).collect();
+        let listed = template.iter().flat_map(|template| template.listed().cloned());
+        let mut named: BTreeSet<_> = listed.chain(recent).collect();
         let mut of_keys: BTreeSet<_> =
             self.keys.iter().filter_map(|(hash, key)| self.values(labels, hash, key)).collect();
+
         let Some((template, at)) = template.zip(labels.iter().position(|label| self.groups.define(label))) else {
             named.append(&mut of_keys);
             return Listing { named, unused: 0 };
         };
+
         let in_group = |values: &LabelValues, group: &str| {
             let mut values = values.clone();
             values[at] = group.into();
             values
         };
+
         for name in [labels.join(" x "), budget_name(&labels.join(" x "))] {
             let mut unexplained = limiter.callers_in_use(&name);
-            named.iter().for_each(|values| _ = unexplained.remove(values));
-            for (values, group) in self.groups.names().flat_map(|group| of_keys.iter().map(move |it| (it, group))) {
+            for values in &named {
+                unexplained.remove(values);
+            }
+
+            let candidates = self.groups.names().flat_map(|group| of_keys.iter().map(move |values| (values, group)));
+            for (values, group) in candidates {
                 if unexplained.is_empty() {
                     break;
                 }
-                if unexplained
-                    .remove(values.iter().enumerate().map(|(i, it)| if i == at { group.as_bytes() } else { it }))
-                {
+
+                let with_group =
+                    values.iter().enumerate().map(|(index, value)| if index == at { group.as_bytes() } else { value });
+                if unexplained.remove(with_group) {
                     named.insert(in_group(values, group));
                 }
             }
         }
+
         // Groups with the same patterns limit the same keys.
-        let (mut by_patterns, mut total) = (BTreeMap::new(), 0_usize);
+        let mut by_patterns = BTreeMap::new();
+        let mut total = 0_usize;
         for group in self.groups.names() {
-            let patterns =
-                template.deciding_patterns().filter(|it| value_matches(MODEL_GROUP, &it[at], group.as_bytes()));
-            let patterns = BTreeSet::from_iter(patterns.map(|it| in_group(it, "")));
+            let patterns = template
+                .deciding_patterns()
+                .filter(|pattern| value_matches(MODEL_GROUP, &pattern[at], group.as_bytes()));
+            let patterns = BTreeSet::from_iter(patterns.map(|pattern| in_group(pattern, "")));
             let (first, others) = by_patterns.entry(patterns).or_insert_with(|| {
-                let mut limited = of_keys.iter().filter(|it| template.unlisted(&in_group(it, group)).is_some());
-                (Vec::from_iter(limited.by_ref().take(max)), limited.count())
+                let mut limited = of_keys.iter().filter(|values| template.unlisted(&in_group(values, group)).is_some());
+                let first = Vec::from_iter(limited.by_ref().take(max));
+                (first, limited.count())
             });
+
             total += first.len() + *others;
             named.extend(first.iter().map(|values| in_group(values, group)));
         }
+
         let groups = BTreeSet::from_iter(self.groups.names().map(str::as_bytes));
-        let is_in_total = |it: &&LabelValues| {
-            groups.contains(&it[at][..]) && of_keys.contains(&in_group(it, "")) && template.unlisted(it).is_some()
+        let is_in_total = |values: &&LabelValues| {
+            groups.contains(&values[at][..])
+                && of_keys.contains(&in_group(values, ""))
+                && template.unlisted(values).is_some()
         };
+
         Listing { unused: total.saturating_sub(named.iter().filter(is_in_total).count()), named }
     }
 

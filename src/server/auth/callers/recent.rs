@@ -38,18 +38,22 @@ impl RecentByKind {
 impl Recent {
     pub(super) fn record(&self, values: &[&[u8]]) {
         // A request that names no model has an empty value for that label.
-        if values.iter().any(|it| it.is_empty()) || values.iter().map(|it| it.len()).sum::<usize>() > MAX_BYTES {
+        let has_empty = values.iter().any(|value| value.is_empty());
+        if has_empty || values.iter().map(|value| value.len()).sum::<usize>() > MAX_BYTES {
             return;
         }
+
         let hash = self.hasher.hash_one(values);
         let [current, previous] = &mut *self.generations.lock().ignore_poison();
-        if !current.contains_key(&hash) {
-            let values = previous.remove(&hash).unwrap_or_else(|| values.iter().map(|it| it.to_vec()).collect());
-            if current.len() >= GENERATION {
-                *previous = std::mem::take(current);
-            }
-            current.insert(hash, values);
+        if current.contains_key(&hash) {
+            return;
         }
+
+        let values = previous.remove(&hash).unwrap_or_else(|| values.iter().map(|value| value.to_vec()).collect());
+        if current.len() >= GENERATION {
+            *previous = std::mem::take(current);
+        }
+        current.insert(hash, values);
     }
 
     pub(super) fn list(&self) -> Vec<LabelValues> {

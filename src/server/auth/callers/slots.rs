@@ -24,18 +24,25 @@ pub(super) struct SlotRules {
 
 impl SlotRules {
     pub(super) fn new(limiter: &Limiter, read: &callers::Callers, now: jiff::Timestamp) -> Result<Self, SlotsError> {
-        let (mut templates, mut waits, mut enforced_kinds) = (Vec::new(), Vec::new(), BTreeSet::new());
+        let mut templates = Vec::new();
+        let mut waits = Vec::new();
+        let mut enforced_kinds = BTreeSet::new();
+
         for rule in read.rules_at(now) {
             if let Some(wait) = &rule.wait {
                 Template::of(&mut waits, &rule.labels).add(rule, wait);
             }
+
             // Rules with the same labels share a name, so a caller that moves between them keeps its slots.
             if let Some(limit) = rule.max_parallel_requests {
                 let slots = define(limiter, &rule.labels.join(" x "), limit, is_observed(&rule.observed))?;
                 Template::of(&mut templates, &rule.labels).add(rule, &slots);
-                enforced_kinds.extend((!is_observed(&rule.observed)).then(|| rule.labels.join(" x ")));
+                if !is_observed(&rule.observed) {
+                    enforced_kinds.insert(rule.labels.join(" x "));
+                }
             }
         }
+
         // A key's own value works like a rule with `only`, and replaces one that lists the key.
         let mut keys: BTreeMap<(u32, bool), Vec<callers::LabelValues>> = BTreeMap::new();
         for (hash, key) in &read.keys {
@@ -43,12 +50,18 @@ impl SlotRules {
                 keys.entry((limit, is_observed(&key.observed))).or_default().push(vec![hash.to_vec()]);
             }
         }
-        enforced_kinds.extend(keys.keys().any(|(.., is_observed)| !is_observed).then(|| KEY.to_owned()));
+        if keys.keys().any(|(.., is_observed)| !is_observed) {
+            enforced_kinds.insert(KEY.to_owned());
+        }
+
         for ((limit, is_observed), only) in keys {
             let slots = define(limiter, KEY, limit, is_observed)?;
             let template = Template::of(&mut templates, &[KEY.to_owned()]);
-            only.into_iter().for_each(|values| template.replace(values, Arc::clone(&slots)));
+            for values in only {
+                template.replace(values, Arc::clone(&slots));
+            }
         }
+
         templates.sort_by_key(|template| template.labels != [KEY]);
         Ok(Self { templates, waits, enforced_kinds })
     }
@@ -56,7 +69,8 @@ impl SlotRules {
     /// Returns the slots of every limit whose labels the request has.
     pub(super) fn of(
         &self,
-        (hash, key): (&KeyHash, &KeyEntry),
+        hash: &KeyHash,
+        key: &KeyEntry,
         headers: &HeaderMap,
         model: ModelLabels<'_>,
     ) -> Vec<(Slots, CallerLabels)> {
@@ -68,17 +82,21 @@ impl SlotRules {
             let values = if is_own { Some(vec![&hash[..]]) } else { key.values(hash, labels, headers, model) };
             let Some(values) = values else { continue };
             let Some(slots) = template.get(&values) else { continue };
-            let (each, who) = (labels.join(" x ").into(), display_name(labels, &values, key).into());
+
+            let caller =
+                CallerLabels { each: labels.join(" x ").into(), who: display_name(labels, &values, key).into() };
             let waits = self.waits.iter().find(|waits| waits.labels == *labels);
             let wait = if is_own { key.wait } else { waits.and_then(|waits| waits.get(&values).copied()) };
-            found.push((slots.caller(&values).with_wait(wait), CallerLabels { each, who }));
+            found.push((slots.caller(&values).with_wait(wait), caller));
         }
+
         if found.iter().any(|(slots, _)| !slots.wait().is_zero()) {
             // A request queues for its smallest limit before it takes slots that more callers share. All requests use
             // this order, so no two wait for each other.
             let is_shared = |each: &str| !each.split(" x ").any(|label| label == KEY || label == callers::USER);
             found.sort_by_key(|(slots, caller)| (slots.limit(), is_shared(&caller.each)));
         }
+
         found
     }
 }

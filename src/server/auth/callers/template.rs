@@ -50,6 +50,7 @@ impl<T: Clone> Template<T> {
             (true, false) => {}
             _ => merge(&mut old.value),
         };
+
         for entry in &rule.only {
             if !is_pattern(&self.labels, entry) {
                 self.exact.entry(entry.clone()).and_modify(update).or_insert_with(new);
@@ -60,9 +61,12 @@ impl<T: Clone> Template<T> {
                 self.patterns.push((entry.clone(), new()));
             }
         }
+
         if rule.only.is_empty() {
-            self.general.iter_mut().for_each(update);
-            self.general.get_or_insert_with(new);
+            match &mut self.general {
+                Some(old) => update(old),
+                None => self.general = Some(new()),
+            }
         }
     }
 
@@ -86,7 +90,8 @@ impl<T: Clone> Template<T> {
 
     /// Returns the patterns that decide which callers have the setting. There are none if all callers have it.
     pub(super) fn deciding_patterns(&self) -> impl Iterator<Item = &LabelValues> {
-        self.patterns.iter().filter(|_| self.general.is_none()).map(|(entry, _)| entry)
+        let deciding = if self.general.is_none() { &self.patterns[..] } else { &[] };
+        deciding.iter().map(|(entry, _)| entry)
     }
 
     /// Returns the callers that `only` names exactly.

@@ -39,6 +39,7 @@ impl<T: Clone> Cache<T> {
         if values.insert(hash, (value, Instant::now() + lifetime)).is_none() {
             order.push_back(hash);
         }
+
         if order.len() > MAX_ENTRIES
             && let Some(oldest) = order.pop_front()
         {

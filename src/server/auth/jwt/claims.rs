@@ -23,12 +23,16 @@ pub(super) fn caller(
     let find = |path: &ClaimPath| path.0.iter().fold(claims, |value, name| &value[name]);
     let has = |path: &ClaimPath, wanted: &str| {
         // OAuth separates scopes by spaces.
-        let scopes = find(path).as_str().filter(|_| path.0 == ["scope"] || path.0 == ["scp"]);
+        let is_scope = path.0 == ["scope"] || path.0 == ["scp"];
+        let scopes = if is_scope { find(path).as_str() } else { None };
         contains(find(path), wanted) || scopes.is_some_and(|scopes| scopes.split(' ').any(|scope| scope == wanted))
     };
-    if let Some((path, _)) = issuer.require.iter().find(|(path, wanted)| !wanted.iter().any(|it| has(path, it))) {
+
+    let unmet = issuer.require.iter().find(|(path, wanted)| !wanted.iter().any(|value| has(path, value)));
+    if let Some((path, _)) = unmet {
         return Err(Rejection::Required { claim: path.to_string() });
     }
+
     let mut labels = Vec::with_capacity(issuer.claims.len());
     for (label, path) in &issuer.claims {
         let value = match find(path) {
@@ -38,9 +42,12 @@ pub(super) fn caller(
             }
             value => text(value).ok_or_else(|| Rejection::Label { label: label.clone(), claim: path.to_string() })?,
         };
+
         let has_prefix = label == USER && is_one_of_several && !issuer.shared_names;
-        labels.push((label.clone(), if has_prefix { format!("{}#{value}", issuer.name) } else { value.into_owned() }));
+        let value = if has_prefix { format!("{}#{value}", issuer.name) } else { value.into_owned() };
+        labels.push((label.clone(), value));
     }
+
     let subject = text(&claims["sub"]).ok_or_else(|| Rejection::Label { label: KEY.into(), claim: "sub".into() })?;
     // API keys are hashed with SHA-256, so no API key has this hash. An issuer's name contains no `#`.
     let hash = blake3::derive_key("quotum JWT caller 1", format!("{}#{subject}", issuer.name).as_bytes());

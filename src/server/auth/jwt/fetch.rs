@@ -43,7 +43,8 @@ impl Network {
         let (document, origin) = match source {
             KeySource::File(path) => {
                 let file = path.clone();
-                (json(&blocking(move || secret_files::read(&file)).await?), path.display().to_string())
+                let bytes = blocking(move || secret_files::read(&file)).await?;
+                (json(&bytes), path.display().to_string())
             }
             KeySource::Uri(at) | KeySource::Discovery(at) => {
                 let session = self.session(at).await?;
@@ -56,14 +57,17 @@ impl Network {
                 tokio::time::timeout(TIMEOUT, exchange).await.unwrap_or_else(late)?
             }
         };
+
         KeySet::parse(&document).ok_or_else(|| format!("{origin} is not a JSON Web Key Set: it has no list of `keys`"))
     }
 
     /// Reads the endpoint's files and builds a client. Fetches are rare, so nothing is kept between them, and a rotated
     /// CA or token needs no reload.
     async fn session<'a>(&self, at: &'a Endpoint) -> Result<Session<'a>, String> {
-        let (ca_file, token_file) = (at.ca_file.clone(), at.token_file.clone());
+        let ca_file = at.ca_file.clone();
+        let token_file = at.token_file.clone();
         let mut authorities = self.authorities.clone();
+
         let (trust, authorization) = blocking(move || {
             if let Some(path) = ca_file {
                 authorities.extend(secret_files::authorities(&path, &secret_files::read(&path)?)?);
@@ -71,7 +75,9 @@ impl Network {
             Ok((Trust::with(&authorities), token_file.as_deref().map(bearer).transpose()?))
         })
         .await?;
-        let (trust, timeouts) = (trust.map_err(|error| format!("TLS: {error}"))?, Timeouts::default());
+
+        let trust = trust.map_err(|error| format!("TLS: {error}"))?;
+        let timeouts = Timeouts::default();
         let resolver = Resolver::new(Default::default());
         let client = Client::new(Connector::new(timeouts, None, &trust, self.proxies.clone(), resolver), timeouts);
         Ok(Session { client, configured: &at.uri, authorization })
@@ -89,37 +95,50 @@ struct Session<'a> {
 impl Session<'_> {
     /// Returns the URL of the key set.
     async fn discover(&self, issuer: &str) -> Result<Uri, String> {
-        let (document, at) = (self.get(self.configured).await?, shown(self.configured));
+        let document = self.get(self.configured).await?;
+        let at = shown(self.configured);
+
         let (Some(named), Some(url)) = (document["issuer"].as_str(), document["jwks_uri"].as_str()) else {
             return Err(format!("{at} is not a discovery document: it lacks `issuer` or `jwks_uri`"));
         };
+
         if named != issuer {
             let named: String = named.chars().take(MAX_QUOTED).flat_map(char::escape_default).collect();
             return Err(format!("{at} names the issuer `{named}`, but `issuer` in the callers file must be the same"));
         }
+
         let uri = key_url(url).map_err(|problem| format!("the jwks_uri in {at} {problem}"))?;
         // A remote issuer must not direct requests to the plain HTTP ports of this pod.
         if uri.scheme_str() == Some("http") && self.configured.scheme_str() == Some("https") {
             return Err(format!("the jwks_uri in {at} is an http URL, but the issuer uses https"));
         }
+
         Ok(uri)
     }
 
     async fn get(&self, uri: &Uri) -> Result<Value, String> {
         let mut request = endpoint::get(uri.clone());
-        let authorization = self.authorization.clone().filter(|_| origin(uri) == origin(self.configured));
+        let authorization = match &self.authorization {
+            Some(value) if origin(uri) == origin(self.configured) => Some(value.clone()),
+            _ => None,
+        };
         let advice = match (&self.authorization, &authorization) {
             (None, _) => "If it needs a bearer token, set token_file",
             (Some(_), None) => "token_file is sent only to a host that the callers file names. Set jwks_uri",
             (Some(_), Some(_)) => "It did not accept the token in token_file",
         };
+
         let headers = request.headers_mut();
-        headers.extend(authorization.map(|value| (header::AUTHORIZATION, value)));
+        if let Some(authorization) = authorization {
+            headers.append(header::AUTHORIZATION, authorization);
+        }
         // Kubernetes serves its keys only under the first type, and some firewalls reject requests without a user agent.
         headers.insert(header::ACCEPT, HeaderValue::from_static("application/jwk-set+json, application/json, */*"));
         headers.insert(header::USER_AGENT, HeaderValue::from_static("quotum"));
+
         let reply = endpoint::send(&self.client, request).await;
         let reply = reply.map_err(|why| why.replace("tls.ca in the deployment", "the issuer's ca_file"))?;
+
         let returned = format!("{} returned {}", shown(uri), reply.status.as_u16());
         match reply.status {
             status if status.is_success() => Ok(json(&reply.body)),
@@ -142,8 +161,12 @@ async fn blocking<T: Send + 'static>(
 /// Returns the `authorization` header for the token in a file.
 fn bearer(path: &Path) -> Result<HeaderValue, FileError> {
     let text = secret_files::text(path, secret_files::read(path)?)?;
-    let value = HeaderValue::from_str(&format!("Bearer {}", text.trim())).ok().filter(|_| !text.trim().is_empty());
-    let mut value = value.ok_or_else(|| FileError::unusable(path, "does not hold a token on one line"))?;
+    let token = text.trim();
+    let mut value = match HeaderValue::from_str(&format!("Bearer {token}")) {
+        Ok(value) if !token.is_empty() => value,
+        _ => return Err(FileError::unusable(path, "does not hold a token on one line")),
+    };
+
     value.set_sensitive(true);
     Ok(value)
 }

@@ -16,8 +16,10 @@ use crate::config::model::issuers::{ClaimPath, Issuer, KeySource};
 /// If a JWT without a real signature is accepted, or a parser returns an impossible result.
 pub fn jwt(bytes: &[u8]) {
     let _ = Token::parse(bytes).map(|token| (token.algorithm(), token.lifetime()));
+
     let mut lines = bytes.split(|byte| *byte == b'\n');
     let [header, payload, keys] = [(); 3].map(|()| lines.next().unwrap_or_default());
+
     let path = |names: &[&str]| ClaimPath(names.iter().map(|name| (*name).to_owned()).collect());
     let labels = [("user", path(&["sub"])), ("team", path(&["groups"])), ("class", path(&["app", "tier"]))];
     let issuer = Issuer {
@@ -29,6 +31,7 @@ pub fn jwt(bytes: &[u8]) {
         teams: vec!["g".into()],
         shared_names: false,
     };
+
     if let Some(parsed) = json::object(payload) {
         assert!(serde_json::from_slice::<serde::de::IgnoredAny>(payload).is_ok());
         if let Ok((_, entry)) = claims::caller(&issuer, &parsed, false) {
@@ -36,6 +39,7 @@ pub fn jwt(bytes: &[u8]) {
             assert!(issuer.labels().all(is_valid) && entry.headers.is_empty());
         }
     }
+
     let encoded = [header, payload, &[7; 64]].map(|part| URL_SAFE_NO_PAD.encode(part)).join(".");
     let keys = KeySet::parse(&serde_json::from_slice::<Value>(keys).unwrap_or_default());
     if let (Ok(token), Some(keys)) = (Token::parse(encoded.as_bytes()), keys)

@@ -63,6 +63,7 @@ impl KeySet {
     pub(super) fn select(&self, id: Option<&str>, algorithm: Algorithm) -> Result<DecodingKey, Rejection> {
         let mut rejection = if id.is_some() { Rejection::UnknownKey } else { Rejection::NoKeyId };
         let is_rsa = algorithm.family() == AlgorithmFamily::Rsa;
+
         // Keys of different types may have the same id.
         for key in self.named(id) {
             rejection = match (&key.public, algorithm) {
@@ -75,6 +76,7 @@ impl KeySet {
                 _ => Rejection::KeyType,
             };
         }
+
         Err(rejection)
     }
 
@@ -89,15 +91,19 @@ impl KeySet {
 
 impl Key {
     fn parse(jwk: &Value) -> Option<Self> {
-        let is_for_encryption = jwk["use"].as_str().is_some_and(|usage| usage != "sig")
-            || jwk["key_ops"].as_array().is_some_and(|all| !all.iter().any(|it| it == "verify" || it == "sign"))
-            || jwk["alg"].as_str().is_some_and(|name| name.starts_with("RSA") || name.starts_with("ECDH"));
-        if is_for_encryption {
+        let has_other_use = jwk["use"].as_str().is_some_and(|usage| usage != "sig");
+        let is_about_signatures = |operation: &Value| operation == "verify" || operation == "sign";
+        let has_other_operations = jwk["key_ops"].as_array().is_some_and(|all| !all.iter().any(is_about_signatures));
+        let is_for_encryption =
+            jwk["alg"].as_str().is_some_and(|name| name.starts_with("RSA") || name.starts_with("ECDH"));
+        if has_other_use || has_other_operations || is_for_encryption {
             return None;
         }
+
         let public = match (jwk["kty"].as_str()?, jwk["crv"].as_str()) {
             ("RSA", _) => {
-                let (n, e) = (integer(&jwk["n"])?, integer(&jwk["e"])?);
+                let n = integer(&jwk["n"])?;
+                let e = integer(&jwk["e"])?;
                 let bits = n.len() * 8 - n.first()?.leading_zeros() as usize;
                 if RSA_BITS.contains(&bits) { PublicKey::Rsa { n, e } } else { PublicKey::UnusableRsa }
             }
@@ -106,6 +112,7 @@ impl Key {
             ("OKP", Some("Ed25519")) => PublicKey::Ed25519(bytes(&jwk["x"]).filter(|x| x.len() == 32)?),
             _ => return None,
         };
+
         Some(Self { id: jwk["kid"].as_str().map(str::to_owned), public })
     }
 }
@@ -125,7 +132,9 @@ fn point(jwk: &Value, size: usize) -> Option<Vec<u8>> {
     let mut point = vec![4];
     for name in ["x", "y"] {
         let coordinate = integer(&jwk[name])?;
-        point.extend(std::iter::repeat_n(0, size.checked_sub(coordinate.len())?).chain(coordinate));
+        let padding = std::iter::repeat_n(0, size.checked_sub(coordinate.len())?);
+        point.extend(padding.chain(coordinate));
     }
+
     Some(point)
 }

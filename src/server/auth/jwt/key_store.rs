@@ -78,6 +78,7 @@ impl KeyStore {
     {
         let state = watch::Sender::new(State { is_fetching: runtime.is_some(), ..State::default() });
         let status = IssuerState::new(issuer);
+
         let refresh = Refresh { state: state.clone(), status: status.clone() };
         let task = runtime.map(|runtime| runtime.spawn(refresh.run(interval, fetch)).abort_handle());
         Self { state, status, task }
@@ -100,15 +101,20 @@ impl KeyStore {
         let is_withdrawn = |state: &State| id.is_none_or(|id| state.withdrawn.iter().any(|old| old == id));
         // A fetch that is already running may predate the key.
         let stale = self.read(|state| state.fetches + u64::from(state.is_fetching));
+
         loop {
             self.fetch(id).await;
+
             let (keys, has_failed) = self.read(|state| (state.valid_keys().cloned(), state.has_failed));
             let keys = keys.ok_or(Rejection::IssuerUnavailable)?;
             if keys.has(id) || self.read(|state| is_withdrawn(state) || (state.fetches > stale && !has_failed)) {
                 return Ok(keys);
-            } else if has_failed {
+            }
+            if has_failed {
                 return Err(Rejection::IssuerUnavailable);
-            } else if let Some(requested) = self.read(|state| state.requested.filter(|_| !state.is_fetching)) {
+            }
+
+            if let Some(requested) = self.read(|state| if state.is_fetching { None } else { state.requested }) {
                 tokio::time::sleep_until(requested + REQUEST_INTERVAL).await;
             }
         }
@@ -125,6 +131,7 @@ impl KeyStore {
             if state.valid_keys().is_some_and(|keys| keys.has(id)) || self.task.is_none() {
                 return false;
             }
+
             let starts = !state.is_fetching && state.requested.is_none_or(|at| at.elapsed() >= REQUEST_INTERVAL);
             if starts {
                 state.is_fetching = true;
@@ -133,6 +140,7 @@ impl KeyStore {
             awaited = state.is_fetching.then_some(state.fetches);
             starts
         });
+
         if let Some(fetches) = awaited {
             // This cannot fail, because `self` has a sender.
             let _ = self.state.subscribe().wait_for(|state| state.fetches > fetches).await;
@@ -142,7 +150,9 @@ impl KeyStore {
 
 impl Drop for KeyStore {
     fn drop(&mut self) {
-        self.task.iter().for_each(AbortHandle::abort);
+        if let Some(task) = &self.task {
+            task.abort();
+        }
     }
 }
 
@@ -156,11 +166,14 @@ impl Refresh {
     async fn run<F: Future<Output = Result<KeySet, String>>>(self, interval: Duration, fetch: impl Fn() -> F) {
         let mut requests = self.state.subscribe();
         let mut retry = FIRST_RETRY;
+
         loop {
             let fetching = fetch();
             let succeeded = self.apply(fetching.await);
+
             let delay = if succeeded { interval } else { retry.min(interval) };
             retry = if succeeded { FIRST_RETRY } else { MAX_RETRY.min(2 * retry) };
+
             let _ = tokio::time::timeout(delay, requests.wait_for(|state| state.is_fetching)).await;
             self.state.send_modify(|state| state.is_fetching = true);
         }
@@ -176,9 +189,11 @@ impl Refresh {
             }
             Err(why) => Some(why.clone()),
         };
+
         let mut status = self.status.lock();
         let before = status.clone();
         status.failing = failing;
+
         let mut has_changed = false;
         self.state.send_modify(|state| {
             state.has_failed = fetched.is_err();
@@ -186,6 +201,7 @@ impl Refresh {
                 let gone = state.keys.iter().flat_map(|(known, _)| known.ids()).filter(|id| !keys.has(Some(id)));
                 state.withdrawn.splice(..0, gone.map(str::to_owned));
                 state.withdrawn.truncate(MAX_WITHDRAWN);
+
                 // Unchanged keys keep their identity, so that cached JWTs stay valid.
                 let same = state.keys.take().map(|(known, _)| known).filter(|known| **known == keys);
                 has_changed = same.is_none();
@@ -193,13 +209,17 @@ impl Refresh {
                 let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
                 status.fetched_unix_ms = u64::try_from(now.as_millis()).ok();
             }
+
             status.keys = state.valid_keys().map_or(0, |keys| keys.usable());
             state.is_fetching = false;
             state.fetches += 1;
         });
+
         let after = status.clone();
         drop(status);
-        let (issuer, keys) = (&after.issuer, after.keys);
+
+        let issuer = &after.issuer;
+        let keys = after.keys;
         match after.problem() {
             problem @ Some(_) if problem == before.problem() => {}
             Some(problem) => tracing::warn!(event = "issuer_failing", issuer, "{problem}"),
@@ -208,6 +228,7 @@ impl Refresh {
             }
             None => {}
         }
+
         after.failing.is_none()
     }
 }

@@ -53,9 +53,14 @@ pub(in crate::server) struct Verifier {
 /// The issuers of one version of the callers file, and the JWTs that were accepted under it.
 #[derive(Default)]
 struct IssuerTable {
-    /// The entries of each issuer, which have the same source of keys.
-    issuers: BTreeMap<String, (Vec<Issuer>, Arc<KeyStore>)>,
+    issuers: BTreeMap<String, KnownIssuer>,
     cache: Cache<Accepted>,
+}
+
+struct KnownIssuer {
+    /// The entries with this issuer's name, which have the same source of keys.
+    entries: Vec<Issuer>,
+    store: Arc<KeyStore>,
 }
 
 #[derive(Clone)]
@@ -78,27 +83,34 @@ impl Verifier {
         if !entries.is_empty() {
             provider::install();
         }
+
         let mut table = self.table.write().ignore_poison();
-        let entry = |issuer: &Issuer| {
-            let known = table.issuers.get(&issuer.name).filter(|(known, _)| known[0].keys == issuer.keys);
-            let store = known.map_or_else(|| Arc::new(self.start(issuer)), |(_, store)| Arc::clone(store));
-            (Vec::new(), store)
+        let without_entries = |issuer: &Issuer| {
+            let known = table.issuers.get(&issuer.name).filter(|known| known.entries[0].keys == issuer.keys);
+            let store = known.map_or_else(|| Arc::new(self.start(issuer)), |known| Arc::clone(&known.store));
+            KnownIssuer { entries: Vec::new(), store }
         };
+
         let mut issuers = BTreeMap::new();
         for issuer in entries {
-            issuers.entry(issuer.name.clone()).or_insert_with(|| entry(issuer)).0.push(issuer.clone());
+            let known = issuers.entry(issuer.name.clone()).or_insert_with(|| without_entries(issuer));
+            known.entries.push(issuer.clone());
         }
-        self.telemetry.issuers().set(issuers.values().map(|(_, store)| store.status()).collect());
+
+        self.telemetry.issuers().set(issuers.values().map(|known| known.store.status()).collect());
         *table = Arc::new(IssuerTable { issuers, cache: Cache::default() });
     }
 
     /// Starts fetching an issuer's keys.
     fn start(&self, issuer: &Issuer) -> KeyStore {
-        let shared = (Arc::clone(&self.network), Arc::new(issuer.clone()));
+        let network = Arc::clone(&self.network);
+        let shared_issuer = Arc::new(issuer.clone());
         let fetch = move || {
-            let (network, issuer) = shared.clone();
+            let network = Arc::clone(&network);
+            let issuer = Arc::clone(&shared_issuer);
             async move { network.fetch(&issuer.name, &issuer.keys).await }
         };
+
         let runtime = self.runtime.clone().or_else(|| Handle::try_current().ok());
         KeyStore::start(&issuer.name, key_store::interval(&issuer.keys), fetch, runtime.as_ref())
     }
@@ -120,9 +132,11 @@ impl Verifier {
         if let Some(accepted) = table.cache.get(&hash).filter(|accepted| accepted.store.is_current(&accepted.keys)) {
             return Ok(accepted.caller);
         }
+
         // Boxed, so that this future does not enlarge the future of every request.
         let verified = Box::pin(table.verify(jwt)).await;
         let (accepted, lifetime) = verified.inspect_err(|why| self.telemetry.issuers().rejected(why.reason()))?;
+
         let caller = accepted.caller.clone();
         table.cache.insert(hash, accepted, lifetime.min(MAX_CACHED));
         Ok(caller)
@@ -134,20 +148,24 @@ impl IssuerTable {
     async fn verify(&self, jwt: &[u8]) -> Result<(Accepted, Duration), Rejection> {
         let token = Token::parse(jwt)?;
         let name = token.issuer().ok_or(Rejection::Issuer)?;
-        let Some((entries, store)) = self.issuers.get(name) else {
+        let Some(KnownIssuer { entries, store }) = self.issuers.get(name) else {
             let is_close = self.issuers.keys().any(|known| known.trim_end_matches('/') == name.trim_end_matches('/'));
             return Err(if is_close { Rejection::IssuerSlash } else { Rejection::Issuer });
         };
+
         let algorithm = token.algorithm()?;
         // A stale JWT must not use up the fetch that a new key needs.
         if token.has_expired() {
             return Err(Rejection::Expired);
         }
+
         let keys = store.keys(token.key_id()).await?;
         let claims = token.verify(&keys.select(token.key_id(), algorithm)?, algorithm)?;
-        let callers =
-            entries.iter().filter(|it| token.is_for(it)).map(|it| claims::caller(it, claims, self.issuers.len() > 1));
+
+        let for_audience = entries.iter().filter(|entry| token.is_for(entry));
+        let callers = for_audience.map(|entry| claims::caller(entry, claims, self.issuers.len() > 1));
         let caller = callers.reduce(Result::or).ok_or(Rejection::Audience)??;
+
         Ok((Accepted { caller, store: Arc::clone(store), keys }, token.lifetime()))
     }
 }

@@ -69,6 +69,7 @@ impl signature::Verifier<Vec<u8>> for RingVerifier {
                 UnparsedPublicKey::new(algorithm, point).verify(message, signature)
             }
         };
+
         verified.map_err(|_| signature::Error::new())
     }
 }

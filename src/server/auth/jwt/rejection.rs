@@ -83,6 +83,7 @@ impl From<Rejection> for Refusal {
             _ => {
                 let message = format!("The JWT was rejected: {rejection}.");
                 let mut refusal = Self::invalid(StatusCode::UNAUTHORIZED, message, None, Some("invalid_api_key"));
+
                 // A credential that is too long was not read as a token.
                 let challenge = HeaderValue::from_static(if rejection == Rejection::TooLong {
                     "Bearer"

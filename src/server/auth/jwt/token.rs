@@ -56,6 +56,7 @@ impl<'a> Token<'a> {
         } else if !is_jwt(encoded) {
             return Err(Rejection::Malformed);
         }
+
         let mut parts = encoded.split(|byte| *byte == b'.');
         let mut next = || json::object(&URL_SAFE_NO_PAD.decode(parts.next()?).ok()?);
         let (header, claims) = next().zip(next()).ok_or(Rejection::Malformed)?;
@@ -75,6 +76,7 @@ impl<'a> Token<'a> {
         if self.header.get("crit").is_some() {
             return Err(Rejection::Critical);
         }
+
         let algorithm = self.header["alg"].as_str().and_then(|name| name.parse().ok());
         algorithm.filter(|algorithm| ALGORITHMS.contains(algorithm)).ok_or(Rejection::Algorithm)
     }
@@ -84,6 +86,7 @@ impl<'a> Token<'a> {
         let is_by_client =
             self.claims.get("aud").is_none() && self.claims["token_use"] == "access" && issuer.is_cognito();
         let claim = &self.claims[if is_by_client { "client_id" } else { "aud" }];
+
         let values = claim.as_array().map_or(std::slice::from_ref(claim), Vec::as_slice);
         values.iter().any(|value| issuer.audiences.iter().any(|audience| value == audience))
     }
@@ -101,9 +104,11 @@ impl<'a> Token<'a> {
         validation.validate_aud = false;
         validation.validate_nbf = true;
         validation.leeway = LEEWAY;
+
         let Err(error) = jsonwebtoken::decode::<IgnoredAny>(self.encoded, key, &validation) else {
             return Ok(&self.claims);
         };
+
         Err(match error.kind() {
             ErrorKind::ExpiredSignature => Rejection::Expired,
             ErrorKind::ImmatureSignature => Rejection::NotYetValid,
