@@ -21,6 +21,7 @@ const COMPRESSED: [(&[u8], &str, &str); 5] = [
 pub fn utf8<'a>(mut input: impl Read + 'a) -> io::Result<Box<dyn BufRead + 'a>> {
     let mut start = Vec::new();
     input.by_ref().take(8).read_to_end(&mut start)?;
+
     if let Some((_, format, command)) = COMPRESSED.iter().find(|(magic, ..)| start.starts_with(magic)) {
         return Err(io::Error::other(format!(
             "it is compressed with {format}. Decompress it into a pipe: {command} FILE... | quotum usage -"
@@ -31,6 +32,7 @@ pub fn utf8<'a>(mut input: impl Read + 'a) -> io::Result<Box<dyn BufRead + 'a>> 
             "it is a pod's stored budgets, and has no usage records. Set proxy.usage_log to write those",
         ));
     }
+
     // Without a byte order mark, UTF-16 shows in the zero bytes of the first two characters, which are ASCII.
     let unit: Option<fn([u8; 2]) -> u16> = match start[..] {
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => {
@@ -40,6 +42,7 @@ pub fn utf8<'a>(mut input: impl Read + 'a) -> io::Result<Box<dyn BufRead + 'a>> 
         [0xfe, 0xff, ..] | [0, 1..=0xff, 0, 1..=0xff, ..] => Some(u16::from_be_bytes),
         _ => None,
     };
+
     let input = BufReader::with_capacity(BUFFER, Cursor::new(start).chain(input));
     Ok(match unit {
         Some(unit) => {
@@ -67,11 +70,16 @@ impl<R: BufRead> Read for Utf16<R> {
             if length == 0 {
                 return Ok(0);
             }
+
             self.undecoded.extend_from_slice(more);
             self.input.consume(length);
-            let mut units: Vec<u16> = self.undecoded.as_chunks().0.iter().map(|pair| (self.unit)(*pair)).collect();
+
+            let (pairs, _) = self.undecoded.as_chunks();
+            let mut units: Vec<u16> = pairs.iter().map(|pair| (self.unit)(*pair)).collect();
+            // A high surrogate at the end stays undecoded until the next read brings its partner.
             units.pop_if(|last| (0xd800..0xdc00).contains(last));
             self.undecoded.drain(..2 * units.len());
+
             let mut text = Vec::with_capacity(units.len());
             for character in char::decode_utf16(units) {
                 match character {
@@ -81,6 +89,7 @@ impl<R: BufRead> Read for Utf16<R> {
             }
             self.decoded = Cursor::new(text);
         }
+
         self.decoded.read(out)
     }
 }

@@ -42,12 +42,14 @@ pub(super) fn container_part(line: &[u8]) -> Option<Part<'_>> {
         log: String,
         stream: String,
     }
+
     let line = line.strip_prefix("\u{feff}".as_bytes()).unwrap_or(line);
     if line.starts_with(b"{\"log\":") {
         let Docker { log, stream } = serde_json::from_slice(line).ok()?;
         let is_last = log.ends_with('\n');
         return Some(Part { text: log.into_bytes().into(), is_stderr: stream == "stderr", is_last });
     }
+
     let line = line.strip_suffix(b"\n").unwrap_or(line);
     let mut words = line.strip_suffix(b"\r").unwrap_or(line).splitn(4, |byte| *byte == b' ');
     words.next().filter(|time| time.first().is_some_and(u8::is_ascii_digit))?;
@@ -66,6 +68,7 @@ pub(super) fn parse(line: &[u8], visit: &mut impl FnMut(Entry)) {
         is_other = false;
         visit(entry);
     };
+
     let mut has_failed = false;
     while !rest.is_empty() {
         let (before, object) = rest.split_at(memchr::memchr(b'{', rest).unwrap_or(rest.len()));
@@ -74,6 +77,7 @@ pub(super) fn parse(line: &[u8], visit: &mut impl FnMut(Entry)) {
         } else if before.contains(&0) {
             visit_record(Entry::Damaged("the line has binary content. Is the file compressed or corrupted?".into()));
         }
+
         let mut objects = serde_json::Deserializer::from_slice(object).into_iter::<Fields<'_>>();
         let length = match objects.next() {
             None => break,
@@ -91,7 +95,11 @@ pub(super) fn parse(line: &[u8], visit: &mut impl FnMut(Entry)) {
             Some(Err(error)) => {
                 // Resume at most once, so that the work stays linear in the length of the line.
                 let next = STARTS.iter().filter_map(|start| memmem::rfind(&object[1..], start)).max();
-                let text = &object[..next.filter(|_| !has_failed).map_or(object.len(), |at| at + 1)];
+                let text = match next {
+                    Some(at) if !has_failed => &object[..at + 1],
+                    _ => object,
+                };
+
                 if is_broken_record(text) {
                     visit_record(Entry::Damaged(cause(text, &error).into()));
                 }
@@ -99,8 +107,10 @@ pub(super) fn parse(line: &[u8], visit: &mut impl FnMut(Entry)) {
                 text.len()
             }
         };
+
         rest = &object[length..];
     }
+
     if is_other {
         visit(Entry::Other);
     }
@@ -117,10 +127,13 @@ fn is_broken_record(text: &[u8]) -> bool {
 }
 
 fn cause(text: &[u8], error: &serde_json::Error) -> &'static str {
-    match str::from_utf8(text) {
-        _ if error.is_eof() => "the record is cut off. Each record must be on one line",
-        Err(_) => "the record is not valid UTF-8",
-        Ok(_) if error.is_data() => "the record has a field twice",
-        Ok(_) => "the record is cut off or is not valid JSON",
+    if error.is_eof() {
+        "the record is cut off. Each record must be on one line"
+    } else if str::from_utf8(text).is_err() {
+        "the record is not valid UTF-8"
+    } else if error.is_data() {
+        "the record has a field twice"
+    } else {
+        "the record is cut off or is not valid JSON"
     }
 }

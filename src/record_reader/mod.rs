@@ -22,9 +22,12 @@ const MAX_LINE: usize = 1 << 20;
 /// If the input cannot be read, is compressed, or has an unsupported encoding.
 pub fn read(input: impl Read, mut visit: impl FnMut(u64, Entry)) -> io::Result<()> {
     let mut input = encoding::utf8(input)?;
+
     // The start of a line that a container runtime has split, for stdout and for stderr.
     let mut unfinished = [Vec::new(), Vec::new()];
-    let (mut bytes, mut number) = (Vec::new(), 0);
+    let mut bytes = Vec::new();
+    let mut number = 0;
+
     while input.by_ref().take(MAX_LINE as u64 + 1).read_until(b'\n', &mut bytes)? > 0 {
         number += 1;
         if bytes.len() > MAX_LINE && !bytes.ends_with(b"\n") {
@@ -43,9 +46,11 @@ pub fn read(input: impl Read, mut visit: impl FnMut(u64, Entry)) -> io::Result<(
         }
         bytes.clear();
     }
+
     for whole in &mut unfinished {
         finish(whole, &mut |entry| visit(number, entry));
     }
+
     Ok(())
 }
 

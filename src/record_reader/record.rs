@@ -81,7 +81,8 @@ impl Fields<'_> {
     pub(super) fn is_record(&self) -> bool {
         let typical = [self.id, self.request_id, self.outcome, self.charged_tokens];
         // A log shipper may add a level to a record.
-        typical.iter().flatten().count() >= if self.is_log_message() { 3 } else { 2 }
+        let needed = if self.is_log_message() { 3 } else { 2 };
+        typical.iter().flatten().count() >= needed
     }
 
     pub(super) fn is_log_message(&self) -> bool {
@@ -95,16 +96,21 @@ impl Fields<'_> {
             raw.map(|raw| fixed_point(raw, 0).ok_or_else(|| format!("`{name}` is not a whole number"))).transpose()
         };
         let count = |name, raw| number(name, raw).map(Option::unwrap_or_default);
+
         let version = count("version", self.version)?;
         if version > VERSION {
             return Err(format!("the record has version {version}, which needs a later release of quotum"));
         }
+
         let dollars = |name: &str, raw: Raw<'_>| {
             let invalid = || format!("`{name}` is not an amount with at most six decimals");
             raw.map(|raw| fixed_point(raw, 6).map(Usd::from_micros).ok_or_else(invalid)).transpose()
         };
-        let [sent, ended] = [self.sent_ms.or(self.wait_ms), self.duration_ms]
-            .map(|raw| raw.and_then(|raw| fixed_point(raw, 0)).unwrap_or(0));
+
+        let milliseconds = |raw: Raw<'_>| raw.and_then(|raw| fixed_point(raw, 0)).unwrap_or(0);
+        let sent = milliseconds(self.sent_ms.or(self.wait_ms));
+        let ended = milliseconds(self.duration_ms);
+
         Ok(Record {
             sent_ago: Duration::from_millis(ended.saturating_sub(sent)),
             id: required("id", self.id)?,
@@ -140,8 +146,13 @@ fn optional<T: DeserializeOwned>(name: &str, raw: Raw<'_>, expected: &str) -> Re
 fn fixed_point(raw: &RawValue, decimals: usize) -> Option<u64> {
     let text = raw.get().trim_matches('"');
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
+    if whole.is_empty() {
+        return None;
+    }
+
     let fraction = fraction.trim_end_matches('0');
-    let padding = std::iter::repeat_n('0', decimals.checked_sub(fraction.len()).filter(|_| !whole.is_empty())?);
+    let padding = std::iter::repeat_n('0', decimals.checked_sub(fraction.len())?);
+
     let mut digits = whole.chars().chain(fraction.chars()).chain(padding);
     digits.try_fold(0u64, |number, digit| number.checked_mul(10)?.checked_add(digit.to_digit(10)?.into()))
 }

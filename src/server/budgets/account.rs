@@ -51,7 +51,10 @@ fn used(standing: &Standing) -> u64 {
 pub(in crate::server) fn fullness<'a>(callers: impl IntoIterator<Item = &'a Caller>) -> (u64, u64) {
     // The bits of non-negative floats sort like their values.
     let fraction = |amount: u64, standing: &Standing| (amount as f64 / standing.limit.max(1) as f64).to_bits();
-    let (mut long, mut any) = (0, 0);
+
+    let mut long = 0;
+    let mut any = 0;
+
     for caller in callers {
         for standing in caller.standings() {
             any = fraction(used(&standing), &standing).max(any);
@@ -59,10 +62,12 @@ pub(in crate::server) fn fullness<'a>(callers: impl IntoIterator<Item = &'a Call
                 long = fraction(used(&standing), &standing).max(long);
             }
         }
+
         for debt in caller.fleet_debts() {
             long = fraction(debt.amount().saturating_add(debt.standing.limit), &debt.standing).max(long);
         }
     }
+
     (long, any)
 }
 
@@ -72,14 +77,18 @@ impl Account {
         for Counter { caller, is_usd, is_observed } in counters {
             for (quota, caller) in caller.quotas().filter_map(|quota| Some((quota, caller.only(quota)?))) {
                 let mut limit = Limit { caller, quota, is_usd, is_observed, window: window_name(quota) };
+
                 // Two days or months can differ only in their time zones.
                 let is_same = |other: &&Limit| other.unit() == limit.unit() && window_name(other.quota) == limit.window;
-                if let earlier @ 1.. = limits.iter().filter(is_same).count() {
+                let earlier = limits.iter().filter(is_same).count();
+                if earlier > 0 {
                     limit.window = format!("{}-{}", limit.window, earlier + 1);
                 }
+
                 limits.push(limit);
             }
         }
+
         Self { shown, limits }
     }
 
@@ -98,7 +107,8 @@ impl Account {
 
     /// Fetches the fleet-wide usage of these accounts, where this pod's copy is stale.
     pub(in crate::server) async fn refresh(accounts: &[Self]) {
-        let callers: Vec<&Caller> = accounts.iter().flat_map(|it| &it.limits).map(|limit| &limit.caller).collect();
+        let limits = accounts.iter().flat_map(|account| &account.limits);
+        let callers: Vec<&Caller> = limits.map(|limit| &limit.caller).collect();
         Caller::refresh_all(&callers, REFRESH_TIMEOUT).await;
     }
 
@@ -110,10 +120,12 @@ impl Account {
     pub(super) async fn adjust(&self, adjustment: &Adjustment) -> Result<Adjusted, Problem> {
         let limit = self.select(adjustment)?;
         let is_reset = matches!(adjustment.change, Change::Set(amount) if amount == 0.0);
+
         // The debt goes first, or it would take the refund.
         let debt = if is_reset { limit.debt() } else { 0 };
         let repaid = limit.caller.fleet_debts().find(|_| is_reset).map_or(0, |debt| debt.taken_per_window());
         let debt_left = if is_reset { limit.reset_debt().await } else { 0 };
+
         // A pod that holds a whole window does not report that a repayment has spent it.
         let before = limit.used().max(repaid);
         let after = match adjustment.change {
@@ -121,12 +133,14 @@ impl Account {
             Change::Subtract(amount) => before.saturating_sub(limit.units(amount)?),
             Change::Set(amount) => limit.units(amount)?,
         };
+
         let claim = Claim::NOTHING.with(limit.quota.unit(), after.abs_diff(before));
         if after > before {
             limit.caller.charge(claim);
         } else if after < before {
             limit.caller.give_back(claim);
         }
+
         let change = limit.amount(after.abs_diff(before));
         Ok(Adjusted {
             unit: limit.unit().to_owned(),
@@ -140,15 +154,19 @@ impl Account {
 
     fn select(&self, Adjustment { unit, window, .. }: &Adjustment) -> Result<&Limit, Problem> {
         let of_unit = || self.limits.iter().filter(|limit| unit.as_ref().is_none_or(|unit| limit.unit() == unit));
-        let mut found: Vec<&Limit> = of_unit().filter(|it| window.as_ref().is_none_or(|w| it.window == *w)).collect();
+        let has_window = |limit: &&Limit| window.as_ref().is_none_or(|window| limit.window == *window);
+        let mut found: Vec<&Limit> = of_unit().filter(has_window).collect();
         if found.is_empty() {
             let length = window.as_deref().and_then(|window| duration(window).ok());
             found.extend(of_unit().filter(|limit| Some(limit.quota.window().duration()) == length));
         }
+
         let choices = |limits: &mut dyn Iterator<Item = &Limit>| {
-            let choice = |it: &Limit| format!("unit {} and window {} ({})", it.unit(), it.window, it.describe());
+            let choice =
+                |limit: &Limit| format!("unit {} and window {} ({})", limit.unit(), limit.window, limit.describe());
             limits.map(choice).collect::<Vec<_>>().join("; ")
         };
+
         match found[..] {
             [limit] => Ok(limit),
             [] => Err(Problem::unknown(format!(
@@ -185,9 +203,11 @@ impl Limit {
         if amount > max {
             return Err(Problem::invalid(format!("The amount is too large. The maximum is {max}.")));
         }
-        let units = match self.is_usd {
-            true => Usd::from_dollars(amount).map(Usd::micros),
-            false => (amount.fract() == 0.0).then_some(amount as u64),
+
+        let units = if self.is_usd {
+            Usd::from_dollars(amount).map(Usd::micros)
+        } else {
+            (amount.fract() == 0.0).then_some(amount as u64)
         };
         units.ok_or_else(|| Problem::invalid(format!("{amount} is not a whole number of {}.", self.unit())))
     }
@@ -211,6 +231,7 @@ impl Limit {
             tokio::time::sleep(CONFIRM_INTERVAL).await;
             Caller::refresh_all(&[&self.caller], CONFIRM_INTERVAL).await;
         }
+
         self.debt()
     }
 
@@ -220,6 +241,7 @@ impl Limit {
         let (standing, unreported) = self.caller.standing_with_unreported()?;
         let reserved = self.caller.reserved().next().unwrap_or_default();
         let is_long = standing.quota.window() > crate::ledger::WindowLength::MINUTE;
+
         Some(LimitUsage {
             quota: self.describe(),
             unit: self.unit().to_owned(),

@@ -49,7 +49,7 @@ pub(in crate::server) fn router(pod: Arc<dyn AdminPod>, sources: Arc<Sources>) -
 
 async fn show(State(Endpoint { pod, sources }): State<Endpoint>, request: Request) -> Response<Body> {
     let is_trusted = admin::is_trusted(&*pod, &request);
-    respond(match request::lookup(request.uri().query().unwrap_or_default()) {
+    let result = match request::lookup(request.uri().query().unwrap_or_default()) {
         Ok(Target::All) if !is_trusted => {
             Ok(BudgetReport { deployments: sources.deployment_usage(), callers_hidden: true, ..Default::default() })
         }
@@ -61,13 +61,16 @@ async fn show(State(Endpoint { pod, sources }): State<Endpoint>, request: Reques
         Ok(Target::Active(labels)) => sources.list(Some(labels), true).await,
         Ok(target) => sources.find(&target).await.map(|account| report(&target, &account)),
         Err(problem) => Err(problem),
-    })
+    };
+
+    respond(result)
 }
 
 async fn adjust(State(endpoint): State<Endpoint>, request: Request) -> Response<Body> {
     if !admin::is_trusted(&*endpoint.pod, &request) {
         return admin::unauthorized(&*endpoint.pod, "adjust usage");
     }
+
     // In a task of its own, so that a change is logged even if the client disconnects.
     let adjusted = tokio::spawn(endpoint.adjust(request)).await;
     respond(adjusted.unwrap_or_else(|_| Err(unavailable("it is shutting down"))))
@@ -79,16 +82,20 @@ impl Endpoint {
         let body = axum::body::to_bytes(body, MAX_BODY).await;
         let body = body.map_err(|_| Problem::invalid("The body is incomplete, or larger than 64 KiB."))?;
         let (target, adjustment) = request::adjustment(head.uri.query().unwrap_or_default(), &body)?;
+
         // A pod that is not ready may lack the usage that the change is computed from.
         if let Some(why) = admin::unready(&*self.pod) {
             return Err(unavailable(&format!("it is {why}")));
         }
+
         let account = self.sources.find(&target).await?;
         let adjusted = account.adjust(&adjustment).await?;
+
         let name = match &target {
             // A descriptor's value may be a credential.
             Target::Descriptor { domain, entries } => {
-                format!("domain {domain}: {}", entries.iter().map(|(key, _)| &**key).collect::<Vec<_>>().join(", "))
+                let keys: Vec<&str> = entries.iter().map(|(key, _)| key.as_str()).collect();
+                format!("domain {domain}: {}", keys.join(", "))
             }
             Target::Deployment(_) => format!("deployment {}", account.name()),
             _ => account.name().to_owned(),
@@ -106,6 +113,7 @@ impl Endpoint {
             from = from.map(tracing::field::display),
             "an operator adjusted usage"
         );
+
         Ok(BudgetReport { adjusted: Some(adjusted), ..report(&target, &account) })
     }
 }
@@ -119,15 +127,20 @@ impl Sources {
     fn deployments(&self) -> Vec<Account> {
         let Some(proxy) = self.proxy.get() else { return Vec::new() };
         let models = proxy.models();
+
         let mut members: BTreeMap<&str, Vec<String>> = BTreeMap::new();
         let mut enforced = BTreeSet::new();
+        let deployments = models.all().map(|backend| &backend.configured);
         // An alias is a copy of its deployment.
-        for deployment in models.all().map(|backend| &backend.configured).filter(|it| it.access.alias_of.is_none()) {
+        for deployment in deployments.filter(|deployment| deployment.access.alias_of.is_none()) {
             for budget in &deployment.dollars.budgets {
                 members.entry(&budget.id).or_default().push(deployment.id.clone());
-                enforced.extend((deployment.mode != Mode::Observe).then_some(budget.id.as_str()));
+                if deployment.mode != Mode::Observe {
+                    enforced.insert(budget.id.as_str());
+                }
             }
         }
+
         let accounts = proxy.deployment_budgets().into_iter().map(|(name, account)| {
             let deployments = members.remove(name.as_str()).unwrap_or_default();
             let is_observed = !enforced.contains(name.as_str());
@@ -141,12 +154,15 @@ impl Sources {
     async fn list(&self, labels: Option<Vec<String>>, with_recent: bool) -> Result<BudgetReport, Problem> {
         let deployments = if labels.is_none() { self.deployment_usage() } else { Vec::new() };
         let callers = Arc::clone(&self.proxy()?.callers);
+
         // There can be 100,000 keys, and health probes must not wait for them.
         let listed =
             tokio::task::spawn_blocking(move || callers.fullest(labels.as_deref(), with_recent, MAX_LISTED)).await;
         let (mut accounts, callers_omitted) = listed.map_err(|_| unavailable("it is shutting down"))??;
+
         Account::refresh(&accounts).await;
         accounts.sort_by_cached_key(|account| std::cmp::Reverse(account.fullness()));
+
         let callers = accounts.iter().map(Account::usage).collect();
         Ok(BudgetReport { deployments, callers, callers_omitted, ..BudgetReport::default() })
     }
@@ -161,6 +177,7 @@ impl Sources {
             Target::Deployment(name) => self.deployment(name),
             Target::Descriptor { domain, entries } => self.descriptor(domain, entries),
         }?;
+
         Account::refresh(std::slice::from_ref(&account)).await;
         Ok(account)
     }
@@ -174,6 +191,7 @@ impl Sources {
         if self.envoy.get().is_some() && proxy.callers.count() == 0 {
             return Err(Problem::invalid("This pod limits Envoy's descriptors. Name the descriptor's domain too."));
         }
+
         let models = proxy.models();
         for (_, model) in pairs.iter_mut().filter(|(label, _)| label == MODEL) {
             let Some(backend) = models.get(model).and_then(|routes| routes.all().next()) else {
@@ -185,6 +203,7 @@ impl Sources {
             };
             *model = backend.configured.charged_model(model).into_owned();
         }
+
         proxy.callers.account(pairs)
     }
 
@@ -193,19 +212,22 @@ impl Sources {
         if let Some(at) = all.iter().position(|account| account.name() == name) {
             return Ok(all.swap_remove(at));
         }
+
         let known = choices(all.iter().map(Account::name));
         // A deployment's id is generated unless it is configured, so its model is accepted too.
         let models = self.proxy()?.models();
         let deployments = || models.all().map(|backend| &backend.configured);
-        let mut ids: Vec<&String> = deployments().map(|it| &it.id).filter(|id| *id == name).collect();
+        let mut ids: Vec<&String> = deployments().map(|deployment| &deployment.id).filter(|id| *id == name).collect();
         if ids.is_empty() {
-            ids.extend(deployments().filter(|it| it.model == name).map(|it| &it.id));
+            ids.extend(deployments().filter(|deployment| deployment.model == name).map(|deployment| &deployment.id));
         }
+
         all.retain(|account| account.deployments().iter().any(|id| ids.contains(&id)));
         if all.len() > 1 {
             let choices = choices(all.iter().map(Account::name));
             return Err(Problem::invalid(format!("Several budgets apply to it. {choices}")));
         }
+
         all.pop().ok_or_else(|| {
             Problem::unknown(format!("No budget_id, deployment or model with this name has a budget. {known}"))
         })
@@ -214,16 +236,19 @@ impl Sources {
     fn descriptor(&self, domain: &str, entries: &[(String, String)]) -> Result<Account, Problem> {
         let service = self.envoy.get();
         let service = service.ok_or_else(|| Problem::unknown("This pod does not run Envoy's rate limit service."))?;
+
         let domains = service.domains();
         if !domains.iter().any(|known| known == domain) {
             return Err(Problem::unknown(format!("There is no such domain. {}", choices(domains))));
         }
+
         let caller = service.account(domain, entries).ok_or_else(|| {
             Problem::unknown(format!(
                 "No rule of domain {domain} counts this descriptor. Name all of its entries, in the order that Envoy \
                  sends them. Limits that a request carries itself are not supported here."
             ))
         })?;
+
         let pairs: Vec<String> = entries.iter().map(|(key, value)| format!("{key}={value}")).collect();
         let (each, value) = entries.iter().cloned().unzip();
         let shown = AccountUsage { name: pairs.join(" "), each, value, ..AccountUsage::default() };
@@ -254,7 +279,8 @@ fn respond(result: Result<BudgetReport, Problem>) -> Response<Body> {
         Ok(report) => {
             let is_pending = report.adjusted.as_ref().is_some_and(|adjusted| !adjusted.confirmed);
             let body = serde_json::to_string_pretty(&report).expect("all map keys are strings");
-            admin::text(if is_pending { StatusCode::ACCEPTED } else { StatusCode::OK }, "application/json", body + "\n")
+            let status = if is_pending { StatusCode::ACCEPTED } else { StatusCode::OK };
+            admin::text(status, "application/json", body + "\n")
         }
         Err(Problem { status, message }) => refusal::invalid(status, &message, None, None),
     }

@@ -37,9 +37,12 @@ pub(in crate::server) fn choices(all: impl IntoIterator<Item = impl Into<String>
 /// Like [`choices`], if there are also `unnamed` others.
 pub(in crate::server) fn choices_and_more(all: impl IntoIterator<Item = impl Into<String>>, unnamed: usize) -> String {
     let all: BTreeSet<String> = all.into_iter().map(Into::into).collect();
+    if all.is_empty() {
+        return "None is configured.".into();
+    }
+
     let first = all.iter().take(MAX_CHOICES).map(String::as_str).collect::<Vec<_>>().join("; ");
     match all.len().saturating_sub(MAX_CHOICES) + unnamed {
-        _ if all.is_empty() => "None is configured.".into(),
         0 => format!("Choose one of: {first}."),
         more => format!("Choose one of: {first}; or {more} more."),
     }
@@ -115,25 +118,39 @@ impl Names {
         if let Some(deployment) = deployment.pop() {
             return Ok(Target::Deployment(deployment));
         }
-        if let ([labels], true) = (&each[..], value.len() != 1) {
+
+        if let [labels] = &each[..]
+            && value.len() != 1
+        {
             // `/status` joins the labels of a rule with ` x `.
             each = labels.split(',').flat_map(|part| part.split(" x ")).map(|label| label.trim().to_owned()).collect();
         }
-        match domain.pop() {
-            None if value.is_empty() => Ok(if each.is_empty() { Target::All } else { Target::Rule(each) }),
-            _ if each.len() != value.len() || each.is_empty() => Err(Problem::invalid(
-                "Each label needs one value, as in each=team&value=search&each=model&value=gpt-4o.",
-            )),
-            None => Ok(Target::Caller(each.into_iter().zip(value).collect())),
-            Some(domain) => Ok(Target::Descriptor { domain, entries: each.into_iter().zip(value).collect() }),
+
+        let domain = domain.pop();
+        if domain.is_none() && value.is_empty() {
+            return Ok(if each.is_empty() { Target::All } else { Target::Rule(each) });
         }
+        if each.len() != value.len() || each.is_empty() {
+            return Err(Problem::invalid(
+                "Each label needs one value, as in each=team&value=search&each=model&value=gpt-4o.",
+            ));
+        }
+
+        let pairs = each.into_iter().zip(value).collect();
+        Ok(match domain {
+            None => Target::Caller(pairs),
+            Some(domain) => Target::Descriptor { domain, entries: pairs },
+        })
     }
 }
 
 /// Parses the query of a `GET`.
 pub(super) fn lookup(query: &str) -> Result<Target, Problem> {
     let (active, others): (Vec<&str>, Vec<&str>) = query.split('&').partition(|part| part.starts_with("active="));
-    match (Names::from_query(&others.join("&"))?.target()?, &active[..]) {
+
+    let target = Names::from_query(&others.join("&"))?.target()?;
+
+    match (target, &active[..]) {
         (target, [] | ["active=false"]) => Ok(target),
         (Target::Rule(labels), ["active=true"]) => Ok(Target::Active(labels)),
         _ => Err(Problem::invalid("`active` applies to the list of one rule, as in each=team&active=true.")),
@@ -144,8 +161,11 @@ pub(super) fn lookup(query: &str) -> Result<Target, Problem> {
 pub(super) fn adjustment(query: &str, body: &[u8]) -> Result<(Target, Adjustment), Problem> {
     let fields: Map<String, Value> = serde_json::from_slice(body)
         .map_err(|_| Problem::invalid(format!("The body is not a JSON object. {EXAMPLE}")))?;
+
     let mut names = Names::from_query(query)?;
-    let (mut unit, mut window, mut changes) = (None, None, Vec::new());
+    let mut unit = None;
+    let mut window = None;
+    let mut changes = Vec::new();
     for (name, value) in fields.iter().filter(|(_, value)| !value.is_null()) {
         let wrong = |what: &str| Problem::invalid(format!("`{name}` must be {what}."));
         let text = |value: &Value| match value {
@@ -153,14 +173,20 @@ pub(super) fn adjustment(query: &str, body: &[u8]) -> Result<(Target, Adjustment
             Value::Number(number) if !number.is_f64() => Ok(number.to_string()),
             _ => Err(wrong("a string")),
         };
-        let amount = || value.as_f64().filter(|it| *it >= 0.0).ok_or_else(|| wrong("a number that is not negative"));
+        let amount =
+            || value.as_f64().filter(|amount| *amount >= 0.0).ok_or_else(|| wrong("a number that is not negative"));
+
         match name.as_str() {
             "unit" => unit = Some(text(value)?.to_ascii_lowercase().replace('-', "_")),
             "window" => window = Some(text(value)?.to_ascii_lowercase()),
             "add" => changes.push(Change::Add(amount()?)),
             "subtract" => changes.push(Change::Subtract(amount()?)),
             "set" => changes.push(Change::Set(amount()?)),
-            "reset" => changes.extend(value.as_bool().ok_or_else(|| wrong("true"))?.then_some(Change::Set(0.0))),
+            "reset" => {
+                if value.as_bool().ok_or_else(|| wrong("true"))? {
+                    changes.push(Change::Set(0.0));
+                }
+            }
             name => {
                 let message = "Unknown field. Use each, value, deployment, domain, unit, window, add, subtract, set or \
                                reset.";
@@ -171,6 +197,7 @@ pub(super) fn adjustment(query: &str, body: &[u8]) -> Result<(Target, Adjustment
             }
         }
     }
+
     let [change] = changes[..] else {
         return Err(Problem::invalid(format!("Exactly one of add, subtract, set and reset is required. {EXAMPLE}")));
     };

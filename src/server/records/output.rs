@@ -26,12 +26,16 @@ pub(super) struct Output {
 impl Output {
     /// Opens the output, unless it is a named pipe: that would block until it has a reader.
     pub(super) fn new(target: RecordsTarget) -> io::Result<Self> {
-        let is_pipe =
-            matches!(&target, RecordsTarget::File(path) if path.metadata().is_ok_and(|it| it.file_type().is_fifo()));
+        let is_pipe = match &target {
+            RecordsTarget::File(path) => path.metadata().is_ok_and(|metadata| metadata.file_type().is_fifo()),
+            _ => false,
+        };
+
         let mut output = Self { target, file: None, is_mid_line: false };
         if !is_pipe {
             output.file = Some(output.open()?);
         }
+
         Ok(output)
     }
 
@@ -40,9 +44,11 @@ impl Output {
             // A separate descriptor, so that a blocked write does not hold the lock of `io::stdout`.
             return Ok(io::stdout().as_fd().try_clone_to_owned()?.into());
         };
+
         let file = OpenOptions::new().append(true).create(true).open(path)?;
-        let length = file.metadata().ok().filter(|it| it.is_file()).map_or(0, |it| it.len());
+        let length = file.metadata().ok().filter(|metadata| metadata.is_file()).map_or(0, |metadata| metadata.len());
         self.is_mid_line = length > 0 && byte_at(path, length - 1).map_or(self.is_mid_line, |last| last != b'\n');
+
         Ok(file)
     }
 
@@ -71,7 +77,9 @@ fn write_lines(out: &mut impl Write, lines: &mut Vec<u8>, is_mid_line: &mut bool
     if *is_mid_line {
         out.write_all(b"\n")?;
     }
-    let (mut written, mut result) = (0, Ok(()));
+
+    let mut written = 0;
+    let mut result = Ok(());
     while written < lines.len() && result.is_ok() {
         match out.write(&lines[written..]) {
             Ok(0) => result = Err(ErrorKind::WriteZero.into()),
@@ -81,9 +89,11 @@ fn write_lines(out: &mut impl Write, lines: &mut Vec<u8>, is_mid_line: &mut bool
             Err(error) => result = Err(error),
         }
     }
+
     let whole = memchr::memrchr(b'\n', &lines[..written]).map_or(0, |at| at + 1);
     *is_mid_line = whole < written;
     lines.drain(..whole);
+
     result
 }
 

@@ -72,8 +72,10 @@ impl Pending {
         poller: Option<Arc<Poller>>,
         report: impl FnOnce(Settlement) + Send + 'static,
     ) {
-        let (id, pending) = (background.id().to_owned(), Arc::downgrade(self));
-        let (left, polling) = (MAX_AGE.saturating_sub(background.age()), poller.clone());
+        let id = background.id().to_owned();
+        let pending = Arc::downgrade(self);
+        let left = MAX_AGE.saturating_sub(background.age());
+        let polling = poller.clone();
         let expiry = async move {
             tokio::select! {
                 biased;
@@ -83,6 +85,7 @@ impl Pending {
             drop(pending.upgrade().and_then(|pending| pending.take(&id)));
         };
         let timer = Handle::try_current().ok().map(|runtime| runtime.spawn(expiry).abort_handle());
+
         let entry = Entry {
             background,
             poller,
@@ -91,7 +94,10 @@ impl Pending {
             timer,
             last_seen: Instant::now(),
         };
-        if let Some(entries) = self.lock().as_mut().filter(|entries| entries.len() < MAX_PENDING) {
+
+        if let Some(entries) = self.lock().as_mut()
+            && entries.len() < MAX_PENDING
+        {
             entries.insert(entry.background.id().to_owned(), entry);
         }
     }
@@ -117,10 +123,12 @@ impl Pending {
     pub(in crate::server) async fn close(&self) -> Vec<Entry> {
         let with_poller = |(id, entry): (&String, &Entry)| Some((id.clone(), entry.poller.clone()?));
         let all: Vec<_> = self.lock().iter().flatten().filter_map(with_poller).collect();
+
         let polls = stream::iter(all).for_each_concurrent(MAX_CONCURRENT_POLLS, |(id, poller)| async move {
             poller.poll(&id, |json, report| self.polled(&id, json, report)).await;
         });
         let _ = timeout(LAST_POLL, polls).await;
+
         self.lock().take().unwrap_or_default().into_values().collect()
     }
 }
@@ -128,6 +136,7 @@ impl Pending {
 /// Waits until no poll has shown a response for [`MAX_WAIT`].
 async fn until_lost(pending: &Weak<Pending>, id: &str) {
     let unseen = || Some(pending.upgrade()?.lock().as_ref()?.get(id)?.last_seen.elapsed());
+
     let mut left = MAX_WAIT;
     while !left.is_zero() {
         sleep(left).await;
@@ -138,10 +147,12 @@ async fn until_lost(pending: &Weak<Pending>, id: &str) {
 /// Polls a response until its entry is dropped, which aborts the task.
 async fn keep_polling(pending: &Weak<Pending>, id: &str, poller: Option<Arc<Poller>>) {
     let Some(poller) = poller else { return std::future::pending().await };
+
     let began = Instant::now();
     loop {
         sleep((began.elapsed() / 2).clamp(MIN_INTERVAL, MAX_INTERVAL)).await;
         let Some(pending) = pending.upgrade() else { return };
+
         let _turn = pending.polls.acquire().await;
         let _ = timeout(MAX_INTERVAL, poller.poll(id, |json, report| pending.polled(id, json, report))).await;
     }
@@ -149,7 +160,10 @@ async fn keep_polling(pending: &Weak<Pending>, id: &str, poller: Option<Arc<Poll
 
 impl Drop for Entry {
     fn drop(&mut self) {
-        self.timer.iter().for_each(AbortHandle::abort);
+        if let Some(timer) = &self.timer {
+            timer.abort();
+        }
+
         unsettled::log(&self.background, self.is_stored);
         if let Some(report) = self.report.take() {
             report(self.background.settlement());

@@ -160,6 +160,7 @@ impl Record {
             first_token_ms: attempt.first_token.map(|time| time.as_millis()),
             duration_ms: self.duration.as_millis(),
         };
+
         // Serializing cannot fail, because every key is a string. `kubectl logs` prints records to a terminal.
         terminal::json(&(serde_json::to_string(&line).unwrap_or_default() + "\n"))
     }
@@ -178,14 +179,17 @@ pub(super) fn shortened(bytes: &[u8]) -> Cow<'_, str> {
 pub(super) fn caller(identity: &Identity, headers: &HeaderMap) -> BTreeMap<String, String> {
     let names = identity.entry.labels.names().chain(identity.entry.headers.keys().map(String::as_str));
     let labels = names.filter_map(|name| Some((name, shortened(identity.label(name, headers)?))));
-    let name = identity.key_name().map(|name| ("key_name", name.into()));
-    labels.chain([(KEY, identity.key_prefix())]).chain(name).map(|(name, it)| (name.into(), it.into())).collect()
+    let key_name = identity.key_name().map(|name| ("key_name", name.into()));
+
+    let fields = labels.chain([(KEY, identity.key_prefix())]).chain(key_name);
+    fields.map(|(name, value)| (name.into(), value.into())).collect()
 }
 
 /// Returns the trace id in a W3C `traceparent` header, if it is valid.
 pub(super) fn trace_id(headers: &HeaderMap) -> Option<String> {
     let id = headers.get("traceparent")?.to_str().ok()?.split('-').nth(1)?;
-    let is_valid = id.len() == 32 && id.bytes().all(|it| it.is_ascii_hexdigit()) && id.bytes().any(|it| it != b'0');
+    let is_hex = id.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let is_valid = id.len() == 32 && is_hex && id.bytes().any(|byte| byte != b'0');
     is_valid.then(|| id.to_ascii_lowercase())
 }
 

@@ -53,7 +53,7 @@ struct State {
     /// A deployment of the requested model. Its name for the model is the label, because clients choose theirs freely.
     requested: Option<Arc<Deployment>>,
     /// The deployment of the latest attempt.
-    served: Option<(Arc<Deployment>, Arc<Series>)>,
+    served: Option<Served>,
     /// The series of a response that did not come from that attempt.
     unserved: Option<Arc<Series>>,
     /// `None` until the response starts.
@@ -62,6 +62,13 @@ struct State {
     draft: Option<Box<Draft>>,
     /// Set if the latest attempt asks for a background response.
     poller: Option<Arc<Poller>>,
+}
+
+/// A deployment that an attempt was sent to, and the series that the attempt counts in.
+#[derive(Debug)]
+struct Served {
+    deployment: Arc<Deployment>,
+    series: Arc<Series>,
 }
 
 /// The fields of the next record.
@@ -77,6 +84,7 @@ impl Recorder {
     pub(in crate::server) fn new(limiter: &Limiter, telemetry: Arc<Telemetry>) -> Arc<Self> {
         let replica = limiter.with_ledger(|ledger, now| ledger.status_without_limits(now)).replica;
         let prefix = format!("{:016x}-", replica.bits() as u64);
+
         Arc::new(Self {
             prefix,
             requests: AtomicU64::new(0),
@@ -100,6 +108,7 @@ impl Trace {
     pub(super) fn new(recorder: &Arc<Recorder>) -> Arc<Self> {
         recorder.telemetry.requests().in_flight.inc();
         let state = State { draft: recorder.writer.get().map(|_| Box::default()), ..State::default() };
+
         Arc::new(Self {
             recorder: Arc::clone(recorder),
             number: recorder.next_number(),
@@ -130,6 +139,7 @@ impl Trace {
     pub(in crate::server) fn set_caller(&self, identity: &Identity, request: &Parts) {
         let headers = &request.headers;
         let team = identity.label(TEAM, headers).filter(|team| !team.is_empty());
+
         let mut state = self.state();
         state.team = team.map(|team| self.recorder.telemetry.requests().team(&shortened(team)));
         if let Some(draft) = &mut state.draft {
@@ -141,7 +151,8 @@ impl Trace {
     fn fields<'a>(&self, draft: &'a mut Draft, request: &Parts) -> &'a mut RequestFields {
         let fields = Arc::make_mut(&mut draft.request);
         if fields.id.is_empty() {
-            (fields.id, fields.trace_id) = (self.id(), record::trace_id(&request.headers));
+            fields.id = self.id();
+            fields.trace_id = record::trace_id(&request.headers);
             fields.path = shortened(request.uri.path().as_bytes()).into();
         }
         fields
@@ -159,6 +170,7 @@ impl Trace {
     /// Adds limits in `observe` mode that would have rejected the request, each with its owner and its name.
     pub(in crate::server) fn add_would_refuse(&self, limits: impl FnOnce() -> Vec<(Owner, String)>) {
         let Some(draft) = &mut self.state().draft else { return };
+
         for (owner, limit) in limits() {
             let text = match owner {
                 Owner::Caller(caller) => format!("each {}: {limit}", caller.each),
@@ -179,6 +191,7 @@ impl Trace {
     ) {
         let mut state = self.state();
         state.requested = Some(Arc::clone(requested));
+
         if let Some(draft) = &mut state.draft {
             // Parsing the body again is the slow part, and most requests do not need it.
             let may_stream = || memchr::memmem::find(&call.body, b"\"stream\"").is_some();
@@ -192,7 +205,8 @@ impl Trace {
     /// Starts an attempt that is about to be sent. `wait` is how long the request has been queued so far.
     pub(in crate::server) fn begin_attempt(&self, to: &Arc<Deployment>, fallback: Option<&str>, wait: Duration) {
         let mut state = self.state();
-        state.served = Some((Arc::clone(to), self.series(&state, &to.id)));
+        state.served = Some(Served { deployment: Arc::clone(to), series: self.series(&state, &to.id) });
+
         if let Some(draft) = &mut state.draft {
             draft.attempts += 1;
             draft.attempt = AttemptFields {
@@ -222,36 +236,47 @@ impl Trace {
     /// Sets the response that the client gets, and writes a record for a limit's rejection or a known caller's
     /// `failure`.
     pub(super) fn set_response(&self, status: StatusCode, headers: &HeaderMap, failure: Option<Outcome>) {
-        let text = |name| headers.get(name).map(HeaderValue::as_bytes).and_then(|it| str::from_utf8(it).ok());
+        let text = |name| headers.get(name).map(HeaderValue::as_bytes).and_then(|bytes| str::from_utf8(bytes).ok());
         let deployment = text(refusal::DEPLOYMENT);
         // An upstream's rejection is marked `upstream`, even if that upstream is another quotum.
         let is_refused = text(refusal::REFUSED_BY) == Some("quotum");
+
         let mut state = self.state();
         state.status = Some(status.as_u16());
-        let has_call = state.requested.is_some();
-        if is_refused || state.served.as_ref().is_none_or(|(served, _)| deployment != Some(&served.id)) {
+
+        if is_refused || state.served.as_ref().is_none_or(|served| deployment != Some(&served.deployment.id)) {
             state.unserved = Some(self.series(&state, deployment.unwrap_or_default()));
         }
-        if let Some(draft) = state.draft.as_mut()
-            && let Some(outcome) = failure
-                .filter(|_| !draft.request.caller.is_empty())
-                .or((is_refused && has_call).then_some(Outcome::Refused))
+
+        let has_call = state.requested.is_some();
+        let Some(draft) = state.draft.as_mut() else { return };
+        let outcome = if let Some(failure) = failure
+            && !draft.request.caller.is_empty()
         {
-            draft.attempt = AttemptFields {
-                deployment: deployment.map(str::to_owned),
-                status: status.as_u16(),
-                refused_by: text(refusal::LIMIT).map(str::to_owned),
-                wait: Duration::from_millis(text(refusal::WAIT_MS).and_then(|ms| ms.parse().ok()).unwrap_or(0)),
-                ..AttemptFields::default()
-            };
-            self.record(draft)(Settlement { outcome, ..Settlement::default() });
-        }
+            failure
+        } else if is_refused && has_call {
+            Outcome::Refused
+        } else {
+            return;
+        };
+
+        draft.attempt = AttemptFields {
+            deployment: deployment.map(str::to_owned),
+            status: status.as_u16(),
+            refused_by: text(refusal::LIMIT).map(str::to_owned),
+            wait: Duration::from_millis(text(refusal::WAIT_MS).and_then(|ms| ms.parse().ok()).unwrap_or(0)),
+            ..AttemptFields::default()
+        };
+        let write = self.record(draft);
+        write(Settlement { outcome, ..Settlement::default() });
     }
 
     /// Returns the function that writes the record of the latest attempt.
     fn record(&self, draft: &mut Draft) -> impl FnOnce(Settlement) + use<> {
         let target = self.recorder.writer.get().cloned().map(|writer| (writer, Arc::clone(&draft.request)));
-        let (attempt, duration) = (std::mem::take(&mut draft.attempt), self.arrived.elapsed());
+        let attempt = std::mem::take(&mut draft.attempt);
+        let duration = self.arrived.elapsed();
+
         move |settlement| {
             if let Some((writer, request)) = target {
                 writer.send(Record { request, attempt, settlement, time: SystemTime::now(), duration });
@@ -264,16 +289,25 @@ impl Trace {
         let mut state = self.state();
         if is_abandoned {
             state.status = Some(CLIENT_LEFT);
-            state.draft.iter_mut().for_each(|draft| draft.attempt.status = CLIENT_LEFT);
+            if let Some(draft) = &mut state.draft {
+                draft.attempt.status = CLIENT_LEFT;
+            }
         }
-        let (route, team) = (state.served.as_ref().map(|(_, series)| Arc::clone(series)), state.team.clone());
+
+        let route = state.served.as_ref().map(|served| Arc::clone(&served.series));
+        let team = state.team.clone();
         let write = state.draft.as_mut().map(|draft| self.record(draft));
+
         move |settlement: Settlement| {
-            route.iter().chain(&team).for_each(|series| series.add_tokens(settlement.tokens));
+            for series in route.iter().chain(&team) {
+                series.add_tokens(settlement.tokens);
+            }
             if let Some((team, cost)) = team.zip(settlement.cost) {
                 team.add_cost(cost.total);
             }
-            write.into_iter().for_each(|write| write(settlement));
+            if let Some(write) = write {
+                write(settlement);
+            }
         }
     }
 }
@@ -281,21 +315,27 @@ impl Trace {
 impl State {
     /// Returns the series that the latest attempt counts in.
     fn attempt_series(&self) -> impl Iterator<Item = &Arc<Series>> {
-        self.served.iter().map(|(_, series)| series).chain(&self.team)
+        self.served.iter().map(|served| &served.series).chain(&self.team)
     }
 }
 
 impl AttemptObserver for Trace {
     fn first_token(&self) {
-        let (time, mut state) = (self.arrived.elapsed(), self.state());
-        state.attempt_series().for_each(|series| series.observe_first_token(time));
+        let time = self.arrived.elapsed();
+        let mut state = self.state();
+
+        for series in state.attempt_series() {
+            series.observe_first_token(time);
+        }
+
         if let Some(draft) = &mut state.draft {
             draft.attempt.first_token = Some(time);
         }
     }
 
     fn settled(&self, settlement: Settlement) {
-        self.end_attempt(settlement.is_abandoned)(settlement);
+        let report = self.end_attempt(settlement.is_abandoned);
+        report(settlement);
     }
 
     fn deferred(&self, background: Background) {
@@ -308,14 +348,18 @@ impl AttemptObserver for Trace {
 impl Drop for Trace {
     fn drop(&mut self) {
         let state = self.state();
-        let served = state.served.as_ref().map(|(_, series)| series);
+        let served = state.served.as_ref().map(|served| &served.series);
         let route = state.unserved.as_ref().or(served).cloned().unwrap_or_else(|| self.series(&state, ""));
+
         // Rejections take no time, and would hide how slow the other requests are.
         let duration = (served.is_some() && state.unserved.is_none()).then(|| self.arrived.elapsed());
         for series in [&route].into_iter().chain(&state.team) {
-            duration.inspect(|duration| series.observe_duration(*duration));
+            if let Some(duration) = duration {
+                series.observe_duration(duration);
+            }
             series.count(state.status.unwrap_or(CLIENT_LEFT));
         }
+
         self.recorder.telemetry.requests().in_flight.dec();
     }
 }

@@ -9,10 +9,12 @@ pub(super) fn log(background: &Background, is_stored: bool) {
     let commands = background.budgets().iter().map(|(owner, quota)| {
         format!("quotum budget {} --unit usd --window {} --subtract {bound}", target(owner), window_name(*quota))
     });
-    let (response, command) = (background.id(), commands.collect::<Vec<_>>().join("; "));
+    let response = background.id();
+    let command = commands.collect::<Vec<_>>().join("; ");
     if command.is_empty() {
         return;
     }
+
     if is_stored {
         tracing::info!(
             event = "background_stored",
@@ -38,14 +40,17 @@ fn target(owner: &Owner) -> String {
         Owner::Deployment(id) => return format!("--deployment={}", quoted(id)),
         Owner::Caller(caller) => caller,
     };
+
     let labels: Vec<&str> = caller.each.split(" x ").collect();
     let values: Vec<&str> = if labels.len() == 1 { vec![&caller.who] } else { caller.who.split(" x ").collect() };
+
     let argument = |(index, label): (usize, &&str)| {
         // A value that contains the separator is left to the operator, because a guess could name another caller.
         let value = if values.len() == labels.len() { values[index] } else { "VALUE" };
-        let without_owner = value.split(' ').next().filter(|_| *label == KEY);
-        format!("{}={}", quoted(label), quoted(without_owner.unwrap_or(value)))
+        let without_owner = if *label == KEY { value.split(' ').next().unwrap_or(value) } else { value };
+        format!("{}={}", quoted(label), quoted(without_owner))
     };
+
     labels.iter().enumerate().map(argument).collect::<Vec<_>>().join(" ")
 }
 

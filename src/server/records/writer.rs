@@ -64,6 +64,7 @@ impl Writer {
     pub(in crate::server) fn start(target: RecordsTarget, node: String, metrics: RecordMetrics) -> io::Result<Self> {
         let (queue, messages) = sync_channel(QUEUE);
         let writer = Self { queue, offered: AtomicU64::new(0), should_reopen: Arc::default(), metrics };
+
         let worker = Worker {
             output: Output::new(target)?,
             should_reopen: Arc::clone(&writer.should_reopen),
@@ -72,6 +73,7 @@ impl Writer {
             logged_drops: 0,
         };
         std::thread::Builder::new().name("quotum-records".into()).spawn(move || worker.run(&messages, &node))?;
+
         Ok(writer)
     }
 
@@ -94,7 +96,9 @@ impl Writer {
     /// Waits until `open_requests` returns 0 and every record is written, or until the output stalls.
     pub(in crate::server) async fn flush(&self, open_requests: impl Fn() -> i64) {
         let RecordMetrics { written, dropped, .. } = &self.metrics;
-        let (mut progress, mut since) = (written.get(), Instant::now());
+        let mut progress = written.get();
+        let mut since = Instant::now();
+
         loop {
             // Aborted requests are dropped on their own threads, and queue their records before they stop counting.
             let open = open_requests().unsigned_abs();
@@ -102,8 +106,10 @@ impl Writer {
             if lost == 0 {
                 return;
             }
+
             if written.get() != progress {
-                (progress, since) = (written.get(), Instant::now());
+                progress = written.get();
+                since = Instant::now();
             } else if since.elapsed() > STALL_TIMEOUT {
                 return tracing::warn!(
                     event = "usage_records_lost",
@@ -111,6 +117,7 @@ impl Writer {
                     "exiting with {lost} usage records unwritten, because proxy.usage_log accepts no data"
                 );
             }
+
             tokio::time::sleep(BATCH_DELAY).await;
         }
     }
@@ -127,6 +134,7 @@ impl Worker {
                 }
                 lines.extend_from_slice(line.as_bytes());
             }
+
             self.write(&mut lines);
             std::thread::sleep(BATCH_DELAY);
         }
@@ -137,12 +145,14 @@ impl Worker {
         if self.should_reopen.swap(false, Ordering::Relaxed) {
             self.output.close();
         }
+
         let count = |lines: &[u8]| memchr::memchr_iter(b'\n', lines).count() as u64;
         loop {
             let before = count(lines);
             let result = self.output.append(lines);
             self.metrics.written.inc_by(before - count(lines));
             self.report(&result);
+
             if result.is_ok() {
                 return;
             }
@@ -153,7 +163,8 @@ impl Worker {
     /// Logs the start and the end of a failure, and dropped records at most once a minute.
     fn report(&mut self, result: &io::Result<()>) {
         let target = &self.output.target;
-        match (self.metrics.failing.set(result.is_err().into()), result) {
+        let was_failing = self.metrics.failing.set(result.is_err().into());
+        match (was_failing, result) {
             (0, Err(error)) => tracing::error!(
                 event = "usage_records_failing",
                 %error,
@@ -164,6 +175,7 @@ impl Worker {
             }
             _ => {}
         }
+
         let dropped = self.metrics.dropped.get() - self.logged_drops;
         if dropped > 0 && self.throttle.record("dropped", Instant::now()).is_some() {
             self.logged_drops += dropped;
