@@ -32,6 +32,7 @@ impl<'a> Reservation<'a> {
         if self.fits {
             return;
         }
+
         self.fits = match (self.limit, self.hits) {
             (0, hits) => hits == 0,
             (_, 0) => {
@@ -62,6 +63,7 @@ impl<'a> Reservation<'a> {
         if let Some(denied) = &self.denied {
             self.caller.attribute(denied, claim(self.hits));
         }
+
         let is_charged = match charge {
             Charge::Always => true,
             Charge::Exceeded => !self.fits,
@@ -69,7 +71,8 @@ impl<'a> Reservation<'a> {
         };
         if !is_charged {
             // A permit that was not started refunds itself, in the window that it was taken from.
-            (self.permit, self.hits) = (None, 0);
+            self.permit = None;
+            self.hits = 0;
         }
     }
 }

@@ -84,6 +84,7 @@ impl Default for Name {
 /// Parses a JSON rate limit request. Returns `None` if it is invalid.
 pub(super) fn read(text: &[u8]) -> Option<Request> {
     let request: JsonRequest = serde_json::from_slice(text).ok()?;
+
     let descriptors = request.descriptors.into_iter().map(|descriptor| {
         let limit = match descriptor.limit {
             None => None,
@@ -95,14 +96,17 @@ pub(super) fn read(text: &[u8]) -> Option<Request> {
                 },
             }),
         };
+
         let hits_addend = match &descriptor.hits_addend {
             None => None,
             Some(hits) => Some(hits.read()?),
         };
+
         let entries = descriptor.entries.into_iter().map(|entry| Entry { key: entry.key, value: entry.value });
         let is_negative_hits = descriptor.is_negative_hits;
         Some(Descriptor { entries: entries.collect(), limit, hits_addend, is_negative_hits })
     });
+
     let hits_addend = u32::try_from(request.hits_addend.read()?).ok()?;
     Some(Request { domain: request.domain, descriptors: descriptors.collect::<Option<_>>()?, hits_addend })
 }
@@ -110,6 +114,7 @@ pub(super) fn read(text: &[u8]) -> Option<Request> {
 /// Converts a response to JSON. Fields with default values are omitted.
 pub(super) fn write(response: &RateLimitResponse) -> Value {
     let mut all = Map::from_iter([("overallCode".to_owned(), json!(code(response.overall_code)))]);
+
     if !response.statuses.is_empty() {
         all.insert("statuses".into(), response.statuses.iter().map(status).collect());
     }
@@ -121,21 +126,32 @@ pub(super) fn write(response: &RateLimitResponse) -> Value {
     if let Some(metadata) = &response.dynamic_metadata {
         all.insert("dynamicMetadata".into(), Value::Object(from_struct(metadata)));
     }
+
     Value::Object(all)
 }
 
 fn status(status: &Status) -> Value {
     let mut all = Map::from_iter([("code".to_owned(), json!(code(status.code)))]);
+
     if let Some(limit) = &status.current_limit {
         let unit = Period::numbered(limit.unit).map(Period::name).unwrap_or_default();
         let mut shown = Map::from_iter([("unit".to_owned(), json!(unit))]);
-        shown.extend((limit.requests_per_unit > 0).then(|| ("requestsPerUnit".into(), json!(limit.requests_per_unit))));
-        shown.extend((!limit.name.is_empty()).then(|| ("name".into(), json!(limit.name))));
+        if limit.requests_per_unit > 0 {
+            shown.insert("requestsPerUnit".into(), json!(limit.requests_per_unit));
+        }
+        if !limit.name.is_empty() {
+            shown.insert("name".into(), json!(limit.name));
+        }
         all.insert("currentLimit".into(), Value::Object(shown));
     }
-    all.extend((status.limit_remaining > 0).then(|| ("limitRemaining".into(), json!(status.limit_remaining))));
-    let resets_in = status.duration_until_reset.as_ref();
-    all.extend(resets_in.map(|duration| ("durationUntilReset".into(), json!(format!("{}s", duration.seconds)))));
+
+    if status.limit_remaining > 0 {
+        all.insert("limitRemaining".into(), json!(status.limit_remaining));
+    }
+    if let Some(duration) = &status.duration_until_reset {
+        all.insert("durationUntilReset".into(), json!(format!("{}s", duration.seconds)));
+    }
+
     Value::Object(all)
 }
 

@@ -55,23 +55,30 @@ impl Loader {
         let (loaded, reports) = state.loaded.merge(documents, merges);
         apply(loaded.rules.clone())?;
         state.loaded = loaded;
-        reports.iter().filter(|report| !state.logged.contains(&report.id)).for_each(|report| log(provider, report));
+
+        for report in reports.iter().filter(|report| !state.logged.contains(&report.id)) {
+            log(provider, report);
+        }
         state.logged = reports.iter().map(|report| report.id.clone()).collect();
 
         let mut files: BTreeMap<&str, Vec<&Report>> = BTreeMap::new();
         for report in reports.iter().filter(|report| report.kind != Kind::Warning) {
-            files.entry(if provider == Provider::Xds { "xds" } else { &report.origin }).or_default().push(report);
+            let file = if provider == Provider::Xds { "xds" } else { &report.origin };
+            files.entry(file).or_default().push(report);
         }
+
         state.shown.retain(|file, _| files.contains_key(file.as_str()));
         for (file, reports) in &files {
             let mut lines: Vec<String> = reports.iter().take(MAX_LINES).map(|report| report.summary()).collect();
             if reports.len() > MAX_LINES {
                 lines.push(format!("{file}: {} more problems are in the log", reports.len() - MAX_LINES));
             }
+
             let rules = reports.iter().filter(|report| report.kind == Kind::Rule).count();
             let shown = state.shown.entry((*file).to_owned()).or_insert_with(|| self.telemetry.reload_states().add());
             shown.reject_rules(file, lines.join("\n"), rules);
         }
+
         Ok(files.is_empty())
     }
 }

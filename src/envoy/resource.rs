@@ -17,10 +17,12 @@ pub(super) fn parse(resource: &Any) -> Document {
     let mut set = RuleSet::default();
     let is_rules = resource.type_url.is_empty() || resource.type_url.rsplit('/').next() == TYPE_URL.rsplit('/').next();
     // `merge` keeps the fields before an error. The name comes first, so a damaged resource can usually be identified.
-    let decoded = match is_rules {
-        true => set.merge(&*resource.value).map_err(|error| error.to_string()),
-        false => Err(format!("has the unexpected type {:?}", resource.type_url)),
+    let decoded = if is_rules {
+        set.merge(&*resource.value).map_err(|error| error.to_string())
+    } else {
+        Err(format!("has the unexpected type {:?}", resource.type_url))
     };
+
     let origin = format!("xds resource {:?}", if set.name.is_empty() { &set.domain } else { &set.name });
     let domain = match decoded {
         Err(why) => Err(vec![problem(&origin, "(the resource)".into(), why)]),
@@ -30,6 +32,7 @@ pub(super) fn parse(resource: &Any) -> Document {
             Ok(Some(Domain { name: set.domain, place: origin.clone(), entries }))
         }
     };
+
     Document { origin, is_optional: false, domain, warnings: Vec::new() }
 }
 
@@ -44,16 +47,19 @@ fn entries(rules: Vec<message::Rule>, place: &str, path: &str) -> Vec<Entry> {
             Ok(limit) => (limit, Vec::new()),
             Err(why) => (None, vec![problem(place, format!("{field}.rate_limit.unit"), why)]),
         };
+
         let rule = Rule { limit, detailed_metric: written.detailed_metric, ..Rule::default() };
         let children = Some(entries(written.descriptors, place, &format!("{field}.descriptors")));
         Entry { key: written.key, value: written.value, place: place.into(), field, rule, children, problems }
     };
+
     rules.into_iter().enumerate().map(entry).collect()
 }
 
 fn limit(rule: &message::Rule) -> Result<Option<Limit>, String> {
     let Some(limit) = &rule.rate_limit else { return Ok(None) };
-    let per = (!limit.unlimited).then(|| Period::of_rule(limit.unit)).transpose()?;
+    let per = if limit.unlimited { None } else { Some(Period::of_rule(limit.unit)?) };
+
     Ok(Some(Limit {
         rate: per.map(|per| Rate { hits: limit.requests_per_unit, per }),
         name: limit.name.clone(),

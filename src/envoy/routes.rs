@@ -45,6 +45,7 @@ async fn answer(service: Arc<Service>, request: Request) -> Response<Body> {
             answer.map(tonic::Response::new).map_err(|why| tonic::Status::unknown(why.to_string()))
         }
     });
+
     let codec = ProstCodec::<RateLimitResponse, super::message::Request>::default();
     Grpc::new(codec).max_decoding_message_size(MAX_REQUEST).unary(answer, request).await.map(Body::new)
 }
@@ -52,6 +53,7 @@ async fn answer(service: Arc<Service>, request: Request) -> Response<Body> {
 async fn serve_health(service: Arc<Service>, is_healthy: IsHealthy, request: Request) -> Response<Body> {
     let _call = service.metrics.begin_call(Method::Check);
     let status = if is_healthy() { Health::Serving } else { Health::NotServing }.into();
+
     let answer = tower::service_fn(move |_: tonic::Request<HealthRequest>| async move {
         Ok::<_, tonic::Status>(tonic::Response::new(HealthResponse { status }))
     });
@@ -63,6 +65,7 @@ pub(crate) fn http(service: Arc<Service>, is_healthy: IsHealthy) -> Router {
     let health = get(move || async move {
         if is_healthy() { (StatusCode::OK, "OK") } else { (StatusCode::INTERNAL_SERVER_ERROR, "") }
     });
+
     Router::new()
         .route("/healthcheck", health)
         .route("/json", post(move |request| async move { serve_json(&service, request).await }))
@@ -76,10 +79,12 @@ async fn serve_json(service: &Service, request: Request) -> Response<Body> {
             "The request body is larger than 1 MiB.\n".into(),
         );
     };
+
     let Some(request) = json::read(&body) else {
         let message = "Invalid request. Send a RateLimitRequest of envoy.service.ratelimit.v3 as JSON.\n";
         return text_response(StatusCode::BAD_REQUEST, "text/plain", message.into());
     };
+
     match service.should_rate_limit(&request).await {
         Ok(answer) => {
             let is_over = answer.overall_code == i32::from(Code::OverLimit);

@@ -86,6 +86,7 @@ impl Service {
     ) -> Result<Self, CallersError> {
         // Register all window lengths with the ledger up front. Domains added later use the same lengths.
         accounts(&limiter, "")?;
+
         let xds_state = telemetry.reload_states().add();
         let loader = Loader::new(telemetry.clone());
         Ok(Self {
@@ -128,6 +129,7 @@ impl Service {
         let bounded = |accounts: Accounts| accounts.map(|callers| callers.at_most(self.max_callers));
         let accounts = rules.0.keys().map(|domain| Ok((domain.clone(), bounded(accounts(&self.limiter, domain)?))));
         let accounts = accounts.collect::<Result<_, CallersError>>()?;
+
         *self.active.write().ignore_poison() = Some(Arc::new(ActiveRules { rules, accounts }));
         Ok(())
     }
@@ -178,26 +180,34 @@ impl Service {
         if request.descriptors.is_empty() {
             return Err(ServiceError::NoDescriptors);
         }
+
         if !known.accounts.contains_key(&request.domain) {
             self.metrics.count_unknown_domain(&request.domain, request.descriptors.len());
         }
+
         let mut found = Vec::with_capacity(request.descriptors.len());
         for descriptor in &request.descriptors {
             found.push(known.limit_of(&request.domain, descriptor)?);
         }
+
         let replaced = found.iter().flatten().flat_map(|found| found.limit.replaces.iter().cloned());
         let replaced: HashSet<String> = replaced.collect();
         let is_unlimited = found.iter().map(|found| found.as_ref().is_some_and(|found| found.limit.rate.is_none()));
         let is_unlimited: Vec<bool> = is_unlimited.collect();
+
         let mut counted: Vec<Option<Counted<'_>>> = Vec::with_capacity(found.len());
         for found in found {
             let found = found.filter(|found| found.limit.name.is_empty() || !replaced.contains(&found.limit.name));
             counted.push(found.and_then(|found| known.counted(&request.domain, found)));
         }
+
         let (fit, is_admitted) = self.charge(&known.rules, request, &counted, &is_unlimited).await;
+
         let shown = counted.iter().zip(&fit).filter(|(_, fits)| **fits).filter_map(|(counted, _)| counted.as_ref());
-        let shown: Vec<&Caller> = shown.filter(|it| it.rate.hits > 0).map(|counted| &counted.caller).collect();
+        let shown: Vec<&Caller> =
+            shown.filter(|counted| counted.rate.hits > 0).map(|counted| &counted.caller).collect();
         Caller::refresh_all(&shown, USAGE_REFRESH_DEADLINE.saturating_sub(began.elapsed())).await;
+
         let statuses = counted.iter().zip(fit).zip(&request.descriptors);
         let statuses = statuses.map(|((counted, fits), descriptor)| match counted {
             Some(counted) => {
@@ -211,6 +221,7 @@ impl Service {
             None => Status { code: Code::Ok.into(), ..Status::default() },
         });
         let statuses = statuses.collect();
+
         Ok(self.build_response(request, &counted, &is_unlimited, statuses, is_admitted))
     }
 
@@ -228,28 +239,39 @@ impl Service {
             Some(begin(caller, rate.hits, hits(request, descriptor)))
         });
         let mut reservations: Vec<_> = reservations.collect();
+
         // Concurrently, so that a call waits one round trip however many descriptors it has.
         join_all(reservations.iter_mut().flatten().map(Reservation::acquire)).await;
-        let fit: Vec<bool> = reservations.iter().map(|it| it.as_ref().is_none_or(Reservation::fits)).collect();
-        for (index, descriptor) in request.descriptors.iter().enumerate().filter(|(at, _)| counted[*at].is_some()) {
-            let admitted = if fit[index] { hits(request, descriptor) } else { 0 };
-            let is_shadowed = |it: &&Counted<'_>| self.answers.shadow_mode || it.limit.shadow_mode;
-            let shadowed = counted[index].as_ref().filter(is_shadowed);
-            self.record_usage(&request.domain, descriptor, admitted, fit[index], shadowed);
-            if let (Some(counted), Some(reservation), false) = (&counted[index], &reservations[index], fit[index]) {
+        let fit: Vec<bool> =
+            reservations.iter().map(|reservation| reservation.as_ref().is_none_or(Reservation::fits)).collect();
+
+        for (index, descriptor) in request.descriptors.iter().enumerate() {
+            let Some(counted) = &counted[index] else { continue };
+            let fits = fit[index];
+
+            let admitted = if fits { hits(request, descriptor) } else { 0 };
+            let is_shadowed = self.answers.shadow_mode || counted.limit.shadow_mode;
+            self.record_usage(&request.domain, descriptor, admitted, fits, is_shadowed.then_some(counted));
+
+            if !fits && let Some(reservation) = &reservations[index] {
                 let charged = counted.charged(hits(request, descriptor), false, reservation.remaining());
                 self.metrics.count_hits(rules, &request.domain, descriptor, charged);
             }
         }
+
         let is_admitted = self.admits(counted, is_unlimited, &fit);
         if self.answers.shadow_mode && !is_admitted {
             self.metrics.count_shadowed();
         }
         let is_admitted = is_admitted || self.answers.shadow_mode;
+
         if !is_admitted {
             let charge = self.answers.charges.get(&request.domain).copied().unwrap_or(self.answers.default_charge);
-            reservations.into_iter().flatten().for_each(|reservation| reservation.reject(charge));
+            for reservation in reservations.into_iter().flatten() {
+                reservation.reject(charge);
+            }
         }
+
         (fit, is_admitted)
     }
 
@@ -265,6 +287,7 @@ impl Service {
                 return false;
             }
         }
+
         any_quota_passes.unwrap_or(true)
     }
 
@@ -282,12 +305,14 @@ impl Service {
         fits: bool,
         shadowed: Option<&Counted<'_>>,
     ) {
-        let who = descriptor.entries.iter().map(|entry| entry.key.as_str()).collect::<Vec<_>>().join(", ");
-        if let Some(quota) = shadowed.filter(|_| !fits).and_then(|it| it.caller.quotas().next()) {
-            self.telemetry.dry_run().count_caller(domain, &who, &DryRun::name("hits", quota));
+        let keys = descriptor.entries.iter().map(|entry| entry.key.as_str()).collect::<Vec<_>>().join(", ");
+
+        if !fits && let Some(quota) = shadowed.and_then(|counted| counted.caller.quotas().next()) {
+            self.telemetry.dry_run().count_caller(domain, &keys, &DryRun::name("hits", quota));
         }
-        let asked = CallerUsage { requests: hits, refused: u64::from(!fits), ..CallerUsage::default() };
-        self.telemetry.callers().record(domain, &who, asked);
+
+        let usage = CallerUsage { requests: hits, refused: u64::from(!fits), ..CallerUsage::default() };
+        self.telemetry.callers().record(domain, &keys, usage);
     }
 
     /// Builds the response from the statuses of the descriptors.
@@ -306,13 +331,19 @@ impl Service {
             with_limit.min_by_key(|status| status.limit_remaining)
         });
         let headers = self.answers.headers.as_ref().zip(shown).map(|(names, status)| headers(names, status));
+
         let passed = statuses.iter().enumerate().filter(|(index, status)| !is_unlimited[*index] && !is_over(status));
         let passed = passed.filter_map(|(index, _)| counted[index].as_ref());
         let metadata = self.answers.metadata.then(|| metadata(request, passed.map(|counted| &counted.limit.metadata)));
-        let statuses = statuses.into_iter().zip(is_unlimited).map(|(status, is_unlimited)| match is_unlimited {
-            true => Status { code: Code::Ok.into(), limit_remaining: u32::MAX, ..Status::default() },
-            false => status,
+
+        let statuses = statuses.into_iter().zip(is_unlimited).map(|(status, is_unlimited)| {
+            if *is_unlimited {
+                Status { code: Code::Ok.into(), limit_remaining: u32::MAX, ..Status::default() }
+            } else {
+                status
+            }
         });
+
         RateLimitResponse {
             overall_code: if is_admitted { Code::Ok } else { Code::OverLimit }.into(),
             statuses: statuses.collect(),
@@ -331,8 +362,12 @@ impl Counted<'_> {
     fn status(&self, fits: bool) -> Status {
         let Self { limit, rate, caller } = self;
         let standing = caller.standings().into_iter().next();
-        let left = standing.as_ref().filter(|_| fits && rate.hits > 0).map_or(0, |standing| standing.remaining());
+        let left = match &standing {
+            Some(standing) if fits && rate.hits > 0 => standing.remaining(),
+            _ => 0,
+        };
         let resets_in = standing.map(|standing| standing.resets_in.as_millis().div_ceil(1_000).max(1) as i64);
+
         Status {
             code: if fits || limit.shadow_mode { Code::Ok } else { Code::OverLimit }.into(),
             current_limit: Some(CurrentLimit {
@@ -352,19 +387,23 @@ impl ActiveRules {
         if !self.accounts.contains_key(domain) {
             return Ok(None);
         }
+
         let mut values: Vec<String> =
             descriptor.entries.iter().flat_map(|entry| [entry.key.clone(), format!("={}", entry.value)]).collect();
+
         if let Some(other) = &descriptor.limit {
             let per = Period::numbered(other.unit).map_err(ServiceError::Unit)?;
             let rate = Some(Rate { hits: other.requests_per_unit, per });
             return Ok(Some(MatchedLimit { limit: Cow::Owned(Limit { rate, ..Limit::default() }), values }));
         }
+
         let entries: Vec<(&str, &str)> =
             descriptor.entries.iter().map(|entry| (entry.key.as_str(), entry.value.as_str())).collect();
         let Some(Found { limit, shared }) = self.rules.find(domain, &entries) else { return Ok(None) };
         for (index, wildcard) in shared {
             values[2 * index + 1] = format!("~{wildcard}");
         }
+
         Ok(Some(MatchedLimit { limit: Cow::Borrowed(limit), values }))
     }
 
@@ -407,9 +446,12 @@ fn metadata<'a>(request: &Request, passed: impl Iterator<Item = &'a Map<String, 
     let descriptors = request.descriptors.iter().map(|descriptor| {
         let entries = descriptor.entries.iter().map(|entry| format!("{}={}", entry.key, entry.value));
         let mut shown = Map::from_iter([("entries".to_owned(), entries.collect())]);
-        shown.extend(descriptor.hits_addend.map(|hits| ("hitsAddend".to_owned(), json!(hits))));
+        if let Some(hits) = descriptor.hits_addend {
+            shown.insert("hitsAddend".to_owned(), json!(hits));
+        }
         Value::Object(shown)
     });
+
     let mut all = Map::from_iter([
         ("domain".to_owned(), json!(request.domain)),
         ("descriptors".to_owned(), descriptors.collect()),
@@ -417,11 +459,15 @@ fn metadata<'a>(request: &Request, passed: impl Iterator<Item = &'a Map<String, 
     if request.hits_addend > 0 {
         all.insert("hitsAddend".into(), json!(request.hits_addend));
     }
+
     let mut merged = Map::new();
-    passed.for_each(|metadata| merge(&mut merged, metadata));
+    for metadata in passed {
+        merge(&mut merged, metadata);
+    }
     if !merged.is_empty() {
         all.insert("metadata".into(), Value::Object(merged));
     }
+
     json::to_struct(all)
 }
 

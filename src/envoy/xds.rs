@@ -52,14 +52,16 @@ pub(crate) async fn follow(
         // so the previous stream's version may refer to different rules.
         let mut version = String::new();
         let ended = match secure().and_then(|tls| client(&from, tls)) {
-            Ok(client) => session(&service, (&from, merges), client, &mut version).await.map_err(|why| why.to_string()),
+            Ok(client) => session(&service, &from, merges, client, &mut version).await.map_err(|why| why.to_string()),
             Err(why) => Err(why),
         };
+
         if !version.is_empty() {
             retries = 0;
         }
         let pause = super::backoff::delay(&from.client.backoff, retries);
         retries = retries.saturating_add(1);
+
         let why = ended.err().unwrap_or_else(|| "the control plane closed the stream".into());
         tracing::warn!(
             event = "xds_lost", server = %from.server, %why, ?pause,
@@ -82,6 +84,7 @@ fn client(from: &Xds, tls: ClientConfig) -> Result<Client<HttpsConnector<HttpCon
     tcp.set_keepalive(Some(KEEPALIVE_AFTER));
     tcp.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
     tcp.set_keepalive_retries(Some(KEEPALIVE_PROBES));
+
     let connector = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http();
     let connector = match from.name.clone() {
         Some(name) => {
@@ -90,6 +93,7 @@ fn client(from: &Xds, tls: ClientConfig) -> Result<Client<HttpsConnector<HttpCon
         }
         None => connector.enable_http2().wrap_connector(tcp),
     };
+
     let mut builder = Client::builder(TokioExecutor::new());
     builder.timer(TokioTimer::new()).http2_only(true);
     Ok(builder.build(connector))
@@ -98,7 +102,8 @@ fn client(from: &Xds, tls: ClientConfig) -> Result<Client<HttpsConnector<HttpCon
 /// Runs one xDS stream, applying snapshots until it closes. Sets `version` to that of the last accepted snapshot.
 pub(super) async fn session<T>(
     service: &Service,
-    (from, merges): (&Xds, bool),
+    from: &Xds,
+    merges: bool,
     client: T,
     version: &mut String,
 ) -> Result<(), tonic::Status>
@@ -115,15 +120,19 @@ where
         error_detail,
     };
     sender.send(ask(version, String::new(), None)).await.map_err(has_ended)?;
+
     let mut grpc = Grpc::with_origin(client, from.server.clone()).max_decoding_message_size(from.client.max_message);
     grpc.ready().await.map_err(|error| tonic::Status::unavailable(error.into().to_string()))?;
+
     let codec = ProstCodec::<DiscoveryRequest, DiscoveryResponse>::default();
     let mut request = tonic::Request::new(ReceiverStream::new(receiver));
     *request.metadata_mut() = tonic::metadata::MetadataMap::from_headers(from.client.headers.clone());
     let mut responses = grpc.streaming(request, PathAndQuery::from_static(METHOD), codec).await?.into_inner();
+
     while let Some(answer) = responses.message().await? {
         let documents = answer.resources.iter().map(resource::parse).collect();
         let taken = service.load(Provider::Xds, documents, merges).map_err(|error| error.to_string());
+
         let refusal = match taken {
             Ok(()) => {
                 tracing::info!(
@@ -148,8 +157,10 @@ where
                 Some(ErrorDetail { code: tonic::Code::InvalidArgument as i32, message })
             }
         };
+
         sender.send(ask(version, answer.nonce, refusal)).await.map_err(has_ended)?;
     }
+
     Ok(())
 }
 
@@ -219,7 +230,7 @@ mod tests {
                         hour, day, week, month or year. The rule for [\"tenant\"] in domain \"d\" is skipped.";
         for (rules, expected) in [(answer("1", 9, 5), Some(rejected)), (answer("2", 2, 5), None)] {
             let (sender, _requests) = mpsc::unbounded_channel();
-            session(&service, (&from, false), control_plane(vec![rules], sender), &mut String::new()).await.unwrap();
+            session(&service, &from, false, control_plane(vec![rules], sender), &mut String::new()).await.unwrap();
             assert_eq!(telemetry.reload_states().summary().as_deref(), expected);
         }
     }
@@ -239,7 +250,7 @@ mod tests {
         let (received, mut requests) = mpsc::unbounded_channel();
         let responses = vec![answer("1", 2, 5), answer("2", 9, 5), answer("3", 3, 7)];
         let mut version = String::new();
-        session(&service, (&from, false), control_plane(responses, received), &mut version).await.unwrap();
+        session(&service, &from, false, control_plane(responses, received), &mut version).await.unwrap();
         assert_eq!(version, "3");
 
         let mut acks = Vec::new();
@@ -288,7 +299,7 @@ mod tests {
         ] {
             let (sender, _requests) = mpsc::unbounded_channel();
             let snapshot = DiscoveryResponse { resources, ..answer("1", 2, 1) };
-            session(&service, (&from, false), control_plane(vec![snapshot], sender), &mut String::new()).await.unwrap();
+            session(&service, &from, false, control_plane(vec![snapshot], sender), &mut String::new()).await.unwrap();
             for (domain, limit) in ["a", "b"].into_iter().zip(limits) {
                 let entries = vec![Entry { key: "key".into(), value: "SECRET".into() }];
                 let descriptors = vec![Descriptor { entries, ..Descriptor::default() }];

@@ -92,7 +92,9 @@ impl Drop for Call<'_> {
         let took = self.began.elapsed();
         let calls = &self.metrics.calls[self.method as usize];
         let value = self.metrics.in_time_unit(took);
-        calls.buckets[BUCKETS.partition_point(|bound| *bound < value)].fetch_add(1, Relaxed);
+
+        let bucket = BUCKETS.partition_point(|bound| *bound < value);
+        calls.buckets[bucket].fetch_add(1, Relaxed);
         calls.nanoseconds.fetch_add(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX), Relaxed);
     }
 }
@@ -107,9 +109,11 @@ impl Metrics {
         if self.settings.is_disabled {
             return;
         }
+
         let counts = charged.counts(self.settings.near_limit_ratio);
         let name = Name::by_keys(domain, descriptor);
         lock(&self.by_keys).add(&name, counts);
+
         if self.settings.export.is_some() {
             let name = Name::by_values(rules, domain, descriptor);
             lock(&self.by_values).add(&name, counts);
@@ -120,8 +124,10 @@ impl Metrics {
     pub(super) fn count_unknown_domain(&self, domain: &str, descriptors: usize) {
         let name = name::identifier(domain);
         let mut domains = lock(&self.unknown_domains);
+
         let has_room = domains.len() < MAX_UNKNOWN_DOMAINS || domains.contains_key(&name);
-        *domains.entry(if has_room { name } else { name::OVERFLOW.into() }).or_default() += descriptors as u64;
+        let name = if has_room { name } else { name::OVERFLOW.into() };
+        *domains.entry(name).or_default() += descriptors as u64;
     }
 
     /// Starts timing a gRPC call.
@@ -150,13 +156,16 @@ impl Metrics {
         if self.settings.is_disabled {
             return String::new();
         }
+
         let mut text = Text::new(format);
         self.render_rules(&mut text, if with_values { &self.by_values } else { &self.by_keys });
         self.render_calls(&mut text);
+
         let name = "ratelimit_service_should_rate_limit_error";
         text.counter(name, "Requests that got an error instead of a decision");
         text.sample(name, &[("err_type", "redis_error")], 0);
         text.sample(name, &[("err_type", "service_error")], self.errors.load(Relaxed));
+
         for (name, help, count) in [
             ("ratelimit_service_config_load_success", "Loads of the rules without an error", &self.loads),
             ("ratelimit_service_config_load_error", "Loads of the rules with an error", &self.failed_loads),
@@ -165,12 +174,14 @@ impl Metrics {
             text.counter(name, help);
             text.sample(name, &[], count.load(Relaxed));
         }
+
         let domains = lock(&self.unknown_domains).clone();
         for (domain, count) in domains {
             let name = format!("ratelimit_service_rate_limit_{domain}_domain_not_found");
             text.counter(&name, "Descriptors of a domain that has no rules");
             text.sample(&name, &[], count);
         }
+
         render_process(&mut text);
         text.finish()
     }
@@ -178,6 +189,7 @@ impl Metrics {
     fn render_rules(&self, text: &mut Text, series: &Mutex<Series>) {
         // Requests wait for this lock, so the text is written from a copy.
         let series = lock(series).counts.clone();
+
         for (index, (name, help)) in RULE_COUNTERS.into_iter().enumerate() {
             text.counter(name, help);
             for (joined, counts) in &series {
@@ -190,11 +202,13 @@ impl Metrics {
     fn render_calls(&self, text: &mut Text) {
         let methods = ["ShouldRateLimit", "Check"].map(|method| ("grpc_method", method));
         let buckets = self.calls.each_ref().map(|calls| calls.buckets.each_ref().map(|count| count.load(Relaxed)));
+
         let name = "ratelimit_service_total_requests";
         text.counter(name, "Calls of each gRPC method");
         for (method, buckets) in methods.into_iter().zip(buckets) {
             text.sample(name, &[method], buckets.iter().sum::<u64>());
         }
+
         let help = format!("Response time of gRPC calls, in units of {} ms", 1.0 / self.settings.time_scale);
         text.family(RESPONSE_TIME, "histogram", &help);
         for ((method, buckets), calls) in methods.into_iter().zip(buckets).zip(&self.calls) {
@@ -204,6 +218,7 @@ impl Metrics {
                 count += within;
                 text.sample(&format!("{RESPONSE_TIME}_bucket"), &[method, ("le", &bound)], count);
             }
+
             let sum = self.in_time_unit(Duration::from_nanos(calls.nanoseconds.load(Relaxed)));
             text.sample(&format!("{RESPONSE_TIME}_sum"), &[method], sum);
             text.sample(&format!("{RESPONSE_TIME}_count"), &[method], count);
@@ -224,9 +239,11 @@ impl Charged {
         // The reference multiplies in `f32`, which affects how the threshold is rounded.
         let threshold = (self.limit as f32 * near_limit_ratio) as u64;
         let used = limit.saturating_sub(remaining);
+
         if fits {
             return [hits, hits, used.saturating_sub(threshold).min(hits), 0, 0];
         }
+
         // Hits can be rejected although enough quota remains, if an unreachable pod holds it.
         let (near, over) = match hits.checked_sub(remaining) {
             Some(over @ 1..) => (limit.saturating_sub(threshold.max(used)), over),
@@ -239,14 +256,19 @@ impl Charged {
 impl Series {
     fn add(&mut self, name: &Name, more: Counts) {
         let add = |counts: &mut Counts| {
-            counts.iter_mut().zip(more).for_each(|(count, more)| *count = count.saturating_add(more));
+            for (count, more) in counts.iter_mut().zip(more) {
+                *count = count.saturating_add(more);
+            }
         };
+
         if let Some(counts) = self.counts.get_mut(name.joined.as_str()) {
             return add(counts);
         }
-        let (size, most) = match name.is_from_request {
-            true => (&mut self.from_requests, MAX_FROM_REQUESTS),
-            false => (&mut self.configured, MAX_CONFIGURED),
+
+        let (size, most) = if name.is_from_request {
+            (&mut self.from_requests, MAX_FROM_REQUESTS)
+        } else {
+            (&mut self.configured, MAX_CONFIGURED)
         };
         let joined = if *size < most { name.joined.as_str().into() } else { name.overflow().into() };
         *size = most.min(*size + 1);
@@ -267,6 +289,7 @@ fn render_process(text: &mut Text) {
             text.sample(name, &[], kibibytes * 1_024);
         }
     }
+
     let cpu = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
     let name = "process_cpu_seconds_total";
     text.counter(name, "User and system CPU time of the process");

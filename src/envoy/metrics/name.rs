@@ -36,6 +36,7 @@ impl Name {
         if descriptor.limit.is_some() {
             return Self::new(domain, entries.iter().map(|entry| (&*entry.key, non_empty(&entry.value))), true);
         }
+
         let mut level = rules.0.get(domain);
         let path = entries.iter().map_while(|entry| {
             let (configured, rule) = level?.rule_for(&entry.key, &entry.value)?;
@@ -43,6 +44,7 @@ impl Name {
             Some((entry, configured, rule))
         });
         let path: Vec<_> = path.collect();
+
         let is_detailed = path.last().is_some_and(|(_, _, rule)| rule.detailed_metric);
         let keeps_empty = is_detailed && !path.iter().any(|(_, _, rule)| rule.is_shared);
         let mut is_from_request = false;
@@ -52,6 +54,7 @@ impl Name {
             is_from_request |= index < 2 && value != configured;
             (key.as_str(), if keeps_empty { Some(value) } else { non_empty(value) })
         });
+
         let name = Self::new(domain, parts, false);
         Self { is_from_request, ..name }
     }
@@ -61,11 +64,15 @@ impl Name {
         full.push_str(domain);
         for (key, value) in parts {
             full.extend([".", key]);
-            full.extend(value.into_iter().flat_map(|value| ["_", value]));
+            if let Some(value) = value {
+                full.extend(["_", value]);
+            }
         }
+
         let full = sanitize(full);
         let mut labels = full.split('.').chain(iter::repeat("")).map(shorten);
         let [domain, key1, key2] = [(); 3].map(|()| labels.next().unwrap_or_default());
+
         // Prometheus treats an empty label as absent, so omit it to avoid emitting the same series twice.
         let joined = if key2.is_empty() { [domain, key1].join(".") } else { [domain, key1, key2].join(".") };
         Self { joined, is_from_request }
@@ -102,6 +109,7 @@ fn sanitize(name: String) -> String {
             bytes[at] = b'_';
         }
     }
+
     // Only ASCII was replaced.
     String::from_utf8(bytes).unwrap_or_default()
 }
@@ -112,7 +120,11 @@ fn ipv4_length(text: &[u8]) -> Option<usize> {
     for separator in ["", ".", ".", "."] {
         rest = rest.strip_prefix(separator.as_bytes())?;
         let digits = rest.iter().take(3).take_while(|byte| byte.is_ascii_digit()).count();
-        rest = rest.get(digits..).filter(|_| digits > 0)?;
+        if digits == 0 {
+            return None;
+        }
+        rest = rest.get(digits..)?;
     }
+
     Some(text.len() - rest.len())
 }

@@ -48,6 +48,7 @@ impl Text {
             }
             self.text.push('"');
         }
+
         let _ = writeln!(self.text, "{} {value}", if labels.is_empty() { "" } else { "}" });
     }
 
