@@ -101,7 +101,8 @@ impl Limits {
     /// Resets the counters.
     pub(super) fn count_from(&mut self, now_ms: u64) {
         self.advance_to(now_ms);
-        (self.counted_from, self.counts) = (now_ms, Counts::default());
+        self.counted_from = now_ms;
+        self.counts = Counts::default();
     }
 
     pub(super) fn counts(&mut self, now_ms: u64) -> Counts {
@@ -117,14 +118,18 @@ impl Limits {
             let tokens = self.tokens(self.at_ms);
             let passed = (until - self.at_ms) as f64 / MINUTE_MS as f64;
             let wanted = self.limit.stranger * self.limit.tokens as f64 * passed;
+
             if self.rule.refills {
                 self.left = (self.left + tokens * passed).min(tokens);
             }
+
             let taken = wanted.min(self.left.max(0.0));
             self.left = (self.left - taken).min(tokens);
+
             if self.at_ms >= self.counted_from {
                 self.counts.room += tokens * passed - wanted;
             }
+
             if until == minute_ends && !self.rule.refills {
                 self.left = self.tokens(until);
             }
@@ -135,17 +140,21 @@ impl Limits {
     /// Charges a request. If it does not fit, returns the requested amount as the error.
     pub(super) fn charge(&mut self, now_ms: u64, prompt: u64, max_tokens: u64) -> Result<Charge, f64> {
         self.advance_to(now_ms);
-        let (prompt, max_tokens) = (prompt as f64, max_tokens as f64);
+
+        let prompt = prompt as f64;
+        let max_tokens = max_tokens as f64;
         let counted = match self.rule.start {
             Start::Prompt => prompt,
             Start::PromptAndMaxTokens => prompt + max_tokens,
             Start::Larger => prompt.max(max_tokens),
         };
+
         self.counts.asked += 1;
         if counted > self.left {
             self.counts.refused += 1;
             return Err(counted);
         }
+
         self.left -= counted;
         self.counts.used += counted;
         Ok(Charge { prompt, counted })
@@ -155,6 +164,7 @@ impl Limits {
     pub(super) fn end(&mut self, now_ms: u64, charge: Charge, output: u64) {
         self.advance_to(now_ms);
         let Some(weight) = self.rule.end else { return };
+
         let more = charge.prompt + output as f64 * weight - charge.counted;
         self.left = (self.left - more).min(self.tokens(now_ms));
         self.counts.used += more;
@@ -169,11 +179,13 @@ impl Limits {
                 headers.insert(HeaderName::from_static(name), value);
             }
         };
+
         if self.rule.header_style == "azure" {
             let rest = (MINUTE_MS - self.at_ms % MINUTE_MS) as f64 / MINUTE_MS as f64;
             let minutes = if self.rule.refills { 1.0 - left / tokens } else { rest };
             set("x-ratelimit-reset-tokens", format!("{:.0}", minutes * 60.0));
         }
+
         match self.rule.header_style {
             "x-ratelimit" | "azure" => {
                 set("x-ratelimit-limit-tokens", format!("{tokens:.0}"));

@@ -182,14 +182,16 @@ impl Stub {
             post(move |State(stub): State<Arc<Self>>, uri: Uri, headers: HeaderMap, body: Body| async move {
                 let fault = text(&headers, "x-stub-fault").or_else(|| fault_in(uri.query()?));
                 let fault = fault.unwrap_or_else(|| stub.fault());
+
                 match Native::of(&uri) {
                     None if uri.path() != shape.path() => {
                         typed_response(StatusCode::NOT_FOUND, "text/plain", Body::empty())
                     }
-                    native => stub.serve((shape, native), &fault, headers, body).await,
+                    native => stub.serve(shape, native, &fault, headers, body).await,
                 }
             })
         };
+
         Router::new()
             .route(Shape::Chat.path(), shaped(Shape::Chat))
             .route(Shape::Completion.path(), shaped(Shape::Completion))
@@ -206,7 +208,8 @@ impl Stub {
 
     async fn serve(
         self: Arc<Self>,
-        (shape, native): (Shape, Option<(&'static str, Native)>),
+        shape: Shape,
+        native: Option<(&'static str, Native)>,
         fault: &str,
         headers: HeaderMap,
         body: Body,
@@ -217,22 +220,27 @@ impl Stub {
                 &json!({"error": {"message": "the body could not be read"}}),
             );
         };
+
         let arrived = Instant::now();
         let arrived_unix_ms = (self.clock)();
+
         let Ok(request) = serde_json::from_slice::<Value>(&body) else {
             return json_response(StatusCode::BAD_REQUEST, &json!({"error": {"message": "not JSON"}}));
         };
-        let Some(request) = (match native {
+        let request = match native {
             Some((operation, native)) => native.request(operation, request),
             None => Some(request),
-        }) else {
+        };
+        let Some(request) = request else {
             return json_response(StatusCode::BAD_REQUEST, &json!({"message": "the model belongs in the URL"}));
         };
+
         let mut exchange = Exchange::of(shape, &request, &body, &headers, self.behaviour.bytes_per_token);
         exchange.native = native.map(|(_, native)| native);
         if exchange.native == Some(Native::CountTokens) {
             return json_response(StatusCode::OK, &json!({"totalTokens": exchange.prompt_tokens}));
         }
+
         let (mut status, mut failure) = failure(fault, shape);
         let mut limit_headers = HeaderMap::new();
         let charge = self.limited(|limits| {
@@ -248,6 +256,7 @@ impl Stub {
             }
             charge => charge.and_then(Result::ok),
         };
+
         let record = Record {
             id: text(&headers, "x-stub-id").unwrap_or_default(),
             path: native.map_or(shape.path(), |(operation, _)| operation),
@@ -259,9 +268,10 @@ impl Stub {
             status: status.as_u16(),
         };
         let number = self.open(record);
-        let billed = (failure.is_none() && !(exchange.stream && fault == "overloaded"))
-            .then_some((exchange.prompt_tokens, exchange.cached_tokens));
+        let is_billed = failure.is_none() && !(exchange.stream && fault == "overloaded");
+        let billed = is_billed.then_some((exchange.prompt_tokens, exchange.cached_tokens));
         let open = OpenRecord { number, billed, stub: self.clone(), arrived, streamed: 0, charge, is_open: true };
+
         let first_byte = millis(&headers, "x-stub-first-byte-ms").unwrap_or(self.behaviour.first_byte);
         let rest = millis(&headers, "x-stub-body-ms").unwrap_or(self.behaviour.body);
         if fault == "hang" {
@@ -269,19 +279,23 @@ impl Stub {
             std::future::pending::<()>().await;
         }
         sleep_until(arrived + first_byte).await;
+
         if let Some(mut failure) = failure {
             failure.headers_mut().extend(limit_headers);
             return failure;
         }
+
         let stub_response = StubResponse::new(&exchange, fault);
         if exchange.stream || fault == "cut" {
             let mut response = streamed(open, stub_response, arrived + first_byte, rest, fault);
             response.headers_mut().extend(limit_headers);
             return response;
         }
+
         sleep_until(arrived + first_byte + rest).await;
         let body = if fault == "garbage" { "<html>no JSON here".to_owned() } else { stub_response.whole() };
         open.close(exchange.completion_tokens);
+
         let content_type = if fault == "html" { "text/html" } else { "application/json" };
         let mut response = typed_response(StatusCode::OK, content_type, Body::from(body));
         response.headers_mut().extend(limit_headers);
@@ -297,6 +311,7 @@ impl Stub {
             ledger.records.pop_front();
             ledger.first += 1;
         }
+
         ledger.records.push_back(record);
         ledger.open += 1;
         ledger.peak_open = ledger.peak_open.max(ledger.open);
@@ -329,11 +344,17 @@ struct OpenRecord {
 impl OpenRecord {
     /// Stops counting the request as open, and bills it.
     fn end(&mut self) {
-        if std::mem::take(&mut self.is_open) {
-            let mut ledger = self.stub.ledger.lock().unwrap_or_else(PoisonError::into_inner);
-            ledger.open -= 1;
-            let tokens = self.billed.map_or([0; 3], |(prompt, cached)| [prompt, cached, self.streamed]);
-            ledger.bill.iter_mut().zip(tokens).for_each(|(sum, tokens)| *sum = sum.saturating_add(tokens));
+        if !self.is_open {
+            return;
+        }
+        self.is_open = false;
+
+        let mut ledger = self.stub.ledger.lock().unwrap_or_else(PoisonError::into_inner);
+        ledger.open -= 1;
+
+        let tokens = self.billed.map_or([0; 3], |(prompt, cached)| [prompt, cached, self.streamed]);
+        for (sum, tokens) in ledger.bill.iter_mut().zip(tokens) {
+            *sum = sum.saturating_add(tokens);
         }
     }
 
@@ -345,12 +366,15 @@ impl OpenRecord {
 impl Drop for OpenRecord {
     fn drop(&mut self) {
         self.end();
+
         let service_us = u64::try_from(self.arrived.elapsed().as_micros()).unwrap_or(u64::MAX);
         let completion_tokens = self.streamed;
         let now_ms = (self.stub.clock)();
+
         if let Some(charge) = self.charge.take() {
             self.stub.limited(|limits| limits.end(now_ms, charge, completion_tokens));
         }
+
         self.stub.amend(self.number, |record| {
             record.completion_tokens.get_or_insert(completion_tokens);
             record.service_us.get_or_insert(service_us);
@@ -372,9 +396,11 @@ fn streamed(
     let cut = fault == "cut";
     let stall = fault == "stall";
     let linger = fault == "linger";
+
     tokio::spawn(async move {
         let last = u32::try_from(chunks.len().saturating_sub(1).max(1)).unwrap_or(u32::MAX);
         let stop = if cut || stall { chunks.len() / 2 } else { chunks.len() };
+
         for (i, chunk) in chunks.into_iter().take(stop.max(1)).enumerate() {
             let share = rest * u32::try_from(i).unwrap_or(u32::MAX) / last;
             let at = start + share;
@@ -384,6 +410,7 @@ fn streamed(
                 () = tx.closed() => return,
                 () = sleep_until(at) => {}
             }
+
             open.streamed += chunk.tokens;
             if chunk.last && !linger {
                 // Complete the record before the client can see the end of the response.
@@ -395,10 +422,12 @@ fn streamed(
                     record.service_us = Some(service_us);
                 });
             }
+
             if tx.send(Ok(chunk.bytes)).await.is_err() {
                 return;
             }
         }
+
         if stall || linger {
             // Stall until the client disconnects.
             return tx.closed().await;
@@ -410,6 +439,7 @@ fn streamed(
             let _ = tx.send(Err(std::io::Error::other("cut"))).await;
         }
     });
+
     typed_response(StatusCode::OK, content_type, Body::from_stream(ReceiverStream::new(rx)))
 }
 
@@ -434,11 +464,13 @@ fn failure(fault: &str, shape: Shape) -> (StatusCode, Option<Response<Body>>) {
         "redirect" => StatusCode::TEMPORARY_REDIRECT,
         _ => return (StatusCode::OK, None),
     };
+
     let message = "the stub was told to fail";
     let error = match shape {
         Shape::Messages => json!({"type": "error", "error": {"type": "stub", "message": message}}),
         _ => json!({"error": {"message": message, "type": "stub", "param": null, "code": fault}}),
     };
+
     let mut response = json_response(status, &error);
     if status == StatusCode::TOO_MANY_REQUESTS || fault == "529" {
         response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("7"));
@@ -446,6 +478,7 @@ fn failure(fault: &str, shape: Shape) -> (StatusCode, Option<Response<Body>>) {
     if status == StatusCode::TEMPORARY_REDIRECT {
         response.headers_mut().insert(header::LOCATION, HeaderValue::from_static("http://127.0.0.1:9/"));
     }
+
     (status, Some(response))
 }
 
@@ -521,6 +554,7 @@ pub async fn serve(stub: Arc<Stub>, port: TcpListener, stop: impl Future<Output 
         // Disable Nagle's algorithm for small responses. A failure only makes them slower, so it is ignored.
         let _ = io.set_nodelay(true);
     });
+
     tokio::select! {
         biased;
         () = stop => {}

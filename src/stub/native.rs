@@ -31,7 +31,10 @@ impl Native {
 
     /// Returns the request as one of Anthropic's API, or `None` if the provider would reject it.
     pub(super) fn request(self, operation: &str, request: Value) -> Option<Value> {
-        request.as_object().filter(|fields| !fields.contains_key("model"))?;
+        if request.as_object()?.contains_key("model") {
+            return None;
+        }
+
         let mut request = match self {
             Self::Invoke => request,
             Self::Converse => json!({"messages": request["messages"], "system": request["system"],
@@ -39,6 +42,7 @@ impl Native {
             _ => json!({"messages": request["contents"], "system": request["systemInstruction"],
                         "max_tokens": request["generationConfig"]["maxOutputTokens"]}),
         };
+
         request["stream"] = json!(operation.contains("stream"));
         Some(request)
     }
@@ -48,7 +52,9 @@ impl Native {
     }
 
     pub(super) fn whole(self, message: Value) -> Value {
-        let (text, usage) = (&message["content"][0]["text"], self.usage(&message["usage"]));
+        let text = &message["content"][0]["text"];
+        let usage = self.usage(&message["usage"]);
+
         match self {
             Self::Invoke => message,
             Self::Converse => json!({"output": {"message": {"role": "assistant", "content": [{"text": text}]}},
@@ -64,9 +70,11 @@ impl Native {
     }
 
     fn event(self, event: &Value) -> Vec<u8> {
-        let (text, usage) = (&event["delta"]["text"], self.usage(&event["usage"]));
+        let text = &event["delta"]["text"];
+        let usage = self.usage(&event["usage"]);
         let sse = |json: Value| format!("data: {json}\r\n\r\n").into_bytes();
         let aws = |kind: &str, json: Value| message("event", kind, &json);
+
         match (self, event["type"].as_str().unwrap_or_default()) {
             (Self::Gemini, "error") => sse(json!({"error": {"code": 503, "message": "stub", "status": "UNAVAILABLE"}})),
             (Self::Gemini, "content_block_delta") => sse(gemini(text, None)),
@@ -90,6 +98,7 @@ impl Native {
     fn usage(self, usage: &Value) -> Value {
         let counts = ["input_tokens", "cache_read_input_tokens", "output_tokens"].map(|name| usage[name].as_i64());
         let [Some(input), Some(cached), Some(output)] = counts else { return Value::Null };
+
         let total = input + cached + output;
         match self {
             Self::Converse => json!({"inputTokens": input, "cacheReadInputTokens": cached, "outputTokens": output,
@@ -120,8 +129,11 @@ fn message(class: &str, kind: &str, json: &Value) -> Vec<u8> {
         headers.push(name.len() as u8);
         headers.extend(name.bytes().chain([7, 0, value.len() as u8]).chain(value.bytes()));
     }
+
     let payload = json.to_string();
-    let mut bytes = [16 + headers.len() + payload.len(), headers.len()].map(|it| (it as u32).to_be_bytes()).concat();
+    // The lengths of the message and of its headers. The two lengths and the two checksums take 16 bytes.
+    let lengths = [16 + headers.len() + payload.len(), headers.len()];
+    let mut bytes = lengths.map(|length| (length as u32).to_be_bytes()).concat();
     bytes.extend(crc32fast::hash(&bytes).to_be_bytes());
     bytes.extend(headers.into_iter().chain(payload.bytes()));
     bytes.extend(crc32fast::hash(&bytes).to_be_bytes());

@@ -72,10 +72,12 @@ impl Exchange {
         let bytes = prompt_fields.iter().map(|field| text_bytes(&request[*field])).sum::<u64>() + tools as u64;
         let prompt_tokens =
             number(headers, "x-stub-prompt-tokens").unwrap_or_else(|| bytes.div_ceil(bytes_per_token.max(1)).max(1));
+
         let caps = ["max_tokens", "max_completion_tokens", "max_output_tokens"];
         let max_tokens = caps.iter().filter_map(|max_tokens| request[*max_tokens].as_u64()).max();
         let wanted = number(headers, "x-stub-completion-tokens").unwrap_or_else(|| 1 + hash(body) % 200);
         let completion_tokens = if shape == Shape::Embedding { 0 } else { wanted.min(max_tokens.unwrap_or(u64::MAX)) };
+
         Self {
             shape,
             native: None,
@@ -86,7 +88,7 @@ impl Exchange {
             cached_tokens: number(headers, "x-stub-cached-tokens").unwrap_or(0).min(prompt_tokens),
             completion_tokens,
             max_tokens: max_tokens.unwrap_or(completion_tokens),
-            tool: called(request).filter(|_| !matches!(shape, Shape::Completion | Shape::Embedding)),
+            tool: if matches!(shape, Shape::Completion | Shape::Embedding) { None } else { called(request) },
             inputs: request["input"].as_array().map_or(1, |inputs| inputs.len().max(1)),
             base64: request["encoding_format"] == "base64",
         }
@@ -101,6 +103,7 @@ fn called(request: &Value) -> Option<String> {
     if kinds.any(|kind| kind == "none") {
         return None;
     }
+
     let messages = request["messages"].as_array().or(request["input"].as_array());
     let last = messages.and_then(|messages| messages.last()).unwrap_or(&Value::Null);
     let is_result = last["role"] == "tool"
@@ -109,6 +112,7 @@ fn called(request: &Value) -> Option<String> {
     if is_result {
         return None;
     }
+
     let first = &request["tools"][0];
     let named = [&choice["function"], choice, &first["function"], first];
     named.into_iter().find_map(|tool| tool["name"].as_str()).map(str::to_owned)
@@ -189,6 +193,7 @@ impl StubResponse {
     pub(super) fn whole(&self) -> String {
         let model = &self.exchange.model;
         let usage = self.usage();
+
         let mut answer = match self.exchange.shape {
             Shape::Chat => json!({
                 "id": "chatcmpl-stub", "object": "chat.completion", "created": 0, "model": model,
@@ -213,12 +218,17 @@ impl StubResponse {
                 "content": [self.block(true)], "stop_reason": self.reason(), "stop_sequence": null, "usage": usage,
             }),
         };
+
         if !self.with_usage
             && let Some(fields) = answer.as_object_mut()
         {
             fields.remove("usage");
         }
-        self.exchange.native.iter().fold(answer, |answer, native| native.whole(answer)).to_string()
+
+        match self.exchange.native {
+            Some(native) => native.whole(answer).to_string(),
+            None => answer.to_string(),
+        }
     }
 
     /// Splits the response into chunks: server-sent events for a streaming request, otherwise two halves of the body.
@@ -230,12 +240,17 @@ impl StubResponse {
             let tokens = self.exchange.completion_tokens;
             return vec![Chunk { bytes: a, tokens: 0, last: false }, Chunk { bytes: b, tokens, last: true }];
         }
-        let encode = |text: String| self.exchange.native.map(|it| it.events(&text).into()).unwrap_or(Bytes::from(text));
+
+        let encode = |text: String| match self.exchange.native {
+            Some(native) => Bytes::from(native.events(&text)),
+            None => Bytes::from(text),
+        };
         if self.is_overloaded {
             return vec![Chunk { bytes: encode(self.error_event()), tokens: 0, last: true }];
         } else if self.garbage {
             return vec![Chunk { bytes: "data: {no JSON here\n\ndata: [DONE]\n\n".into(), tokens: 0, last: true }];
         }
+
         let tokens = self.exchange.completion_tokens;
         let count = tokens.clamp(1, MAX_TEXT_CHUNKS);
         let mut events: Vec<(String, u64)> = vec![(self.opening(), 0)];
@@ -244,23 +259,21 @@ impl StubResponse {
             events.push((self.text_event(&words(share)), share));
         }
         events.push((if self.ends_with_error { self.error_event() } else { self.closing() }, 0));
+
         let last = events.len() - 1;
         let chunks = events.into_iter().enumerate();
         chunks.map(|(i, (text, tokens))| Chunk { bytes: encode(text), tokens, last: i == last }).collect()
     }
 
     fn usage(&self) -> Value {
-        let (prompt, cached, completion) = match self.usage {
-            ReportedUsage::Accurate => {
-                (self.exchange.prompt_tokens, self.exchange.cached_tokens, self.exchange.completion_tokens)
-            }
-            ReportedUsage::Zero | ReportedUsage::Negative => (0, 0, 0),
+        let Exchange { prompt_tokens, cached_tokens, completion_tokens, .. } = self.exchange;
+        let (prompt, cached, completion): (i64, i64, i64) = match self.usage {
+            ReportedUsage::Accurate => (prompt_tokens as i64, cached_tokens as i64, completion_tokens as i64),
+            ReportedUsage::Zero => (0, 0, 0),
+            ReportedUsage::Negative => (-5, 0, -5),
             ReportedUsage::Absurd => (1 << 50, 0, 1 << 50),
         };
-        let prompt = prompt as i64;
-        let cached = cached as i64;
-        let completion = completion as i64;
-        let (prompt, completion) = if self.usage == ReportedUsage::Negative { (-5, -5) } else { (prompt, completion) };
+
         match self.exchange.shape {
             Shape::Chat | Shape::Completion => json!({
                 "prompt_tokens": prompt, "completion_tokens": completion, "total_tokens": prompt + completion,
@@ -351,8 +364,10 @@ impl StubResponse {
             if let (Some(event), Value::Object(fields)) = (event.as_object_mut(), fields) {
                 event.extend(fields.clone());
             }
+
             text.push_str(&named(&event));
         }
+
         text
     }
 
@@ -360,6 +375,7 @@ impl StubResponse {
         let object = if self.exchange.shape == Shape::Chat { "chat.completion.chunk" } else { "text_completion" };
         let mut chunk = json!({"id": "chatcmpl-stub", "object": object, "created": 0,
                                "model": self.exchange.model, "choices": choices});
+
         if self.exchange.include_usage {
             chunk["usage"] = usage.unwrap_or(Value::Null);
         }
@@ -373,6 +389,7 @@ impl StubResponse {
                 usage["output_tokens"] = json!(1);
                 let message = json!({"id": "msg_stub", "type": "message", "role": "assistant", "content": [],
                     "model": self.exchange.model, "stop_reason": null, "stop_sequence": null, "usage": usage});
+
                 let start = json!({"type": "message_start", "message": message});
                 let block = json!({"type": "content_block_start", "index": 0, "content_block": self.block(false)});
                 let arguments = self.exchange.tool.as_ref().map(|_| self.text_event(ARGUMENTS[0]));
@@ -384,6 +401,7 @@ impl StubResponse {
                     None => self.events(&[item, ("response.content_part.added", json!({"part": part("")}))]),
                     Some(_) => format!("{}{}", self.events(&[item]), self.text_event(ARGUMENTS[0])),
                 };
+
                 let created =
                     json!({"type": "response.created", "sequence_number": 0, "response": self.response(false)});
                 format!("{}{content}", named(&created))
@@ -405,9 +423,10 @@ impl StubResponse {
         let called = self.exchange.tool.is_some();
         match self.exchange.shape {
             Shape::Messages => {
-                let delta = match called {
-                    true => json!({"type": "input_json_delta", "partial_json": text}),
-                    false => json!({"type": "text_delta", "text": text}),
+                let delta = if called {
+                    json!({"type": "input_json_delta", "partial_json": text})
+                } else {
+                    json!({"type": "text_delta", "text": text})
                 };
                 named(&json!({"type": "content_block_delta", "index": 0, "delta": delta}))
             }
@@ -417,9 +436,10 @@ impl StubResponse {
             }
             Shape::Completion => self.chunk(json!([{"index": 0, "text": text, "finish_reason": null}]), None),
             Shape::Chat | Shape::Embedding => {
-                let delta = match called {
-                    true => json!({"tool_calls": [{"index": 0, "function": {"arguments": text}}]}),
-                    false => json!({"content": text}),
+                let delta = if called {
+                    json!({"tool_calls": [{"index": 0, "function": {"arguments": text}}]})
+                } else {
+                    json!({"content": text})
                 };
                 self.chunk(json!([{"index": 0, "delta": delta, "finish_reason": null}]), None)
             }
@@ -444,6 +464,7 @@ impl StubResponse {
                 let delta = json!({"type": "message_delta",
                     "delta": {"stop_reason": self.reason(), "stop_sequence": null},
                     "usage": if self.with_usage { usage } else { Value::Null }});
+
                 let stop = json!({"type": "content_block_stop", "index": 0});
                 format!("{}{}{}", named(&stop), named(&delta), named(&json!({"type": "message_stop"})))
             }
@@ -461,6 +482,7 @@ impl StubResponse {
                         item,
                     ]),
                 };
+
                 let completed =
                     json!({"type": "response.completed", "sequence_number": 0, "response": self.response(true)});
                 format!("{done}{}", named(&completed))
@@ -471,6 +493,7 @@ impl StubResponse {
                 } else {
                     json!({"index": 0, "text": "", "finish_reason": "stop"})
                 };
+
                 let mut text = self.chunk(json!([choice]), None);
                 if self.exchange.include_usage && self.with_usage {
                     text.push_str(&self.chunk(json!([]), Some(self.usage())));
@@ -479,6 +502,7 @@ impl StubResponse {
                 text
             }
         };
+
         format!("{arguments}{end}")
     }
 }
