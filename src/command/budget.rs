@@ -5,7 +5,7 @@ use axum::http::Method;
 use clap::{ArgGroup, Args};
 use quotum::pod::commands::client::request;
 use quotum::pod::terminal;
-use quotum::telemetry::{AccountUsage, Adjusted, BudgetReport};
+use quotum::telemetry::{AccountUsage, Adjusted, BudgetReport, LimitUsage};
 use serde_json::json;
 
 use crate::show::{format_amount, format_duration, format_time, percent};
@@ -65,14 +65,19 @@ fn amount(text: &str) -> Result<Amount, &'static str> {
 impl Options {
     fn query(&self) -> String {
         let mut query = form_urlencoded::Serializer::new(String::new());
-        query.extend_pairs(self.deployment.iter().map(|id| ("deployment", id)));
-        query.extend_pairs(self.domain.iter().map(|domain| ("domain", domain)));
+        if let Some(id) = &self.deployment {
+            query.append_pair("deployment", id);
+        }
+        if let Some(domain) = &self.domain {
+            query.append_pair("domain", domain);
+        }
         for part in &self.caller {
             match part.split_once('=') {
                 Some((label, value)) => query.append_pair("each", label).append_pair("value", value),
                 None => query.append_pair("each", part),
             };
         }
+
         query.finish()
     }
 
@@ -83,10 +88,12 @@ impl Options {
         let Some((name, amount)) = changes.into_iter().find_map(|(name, amount)| Some((name, amount?))) else {
             return Ok(None);
         };
+
         anyhow::ensure!(self.caller.iter().all(|part| part.contains('=')), "name the caller as in user=alice");
         let unit = self.unit.as_deref().or(amount.has_dollar_sign.then_some("usd"));
         let is_usd = unit.is_some_and(|unit| unit.eq_ignore_ascii_case("usd"));
         anyhow::ensure!(is_usd || !amount.has_dollar_sign, "the amount is in dollars, but --unit is not usd");
+
         Ok(Some(json!({name: amount.number, "unit": unit, "window": self.window}).to_string()))
     }
 }
@@ -97,10 +104,13 @@ pub(crate) async fn run(options: Options) -> anyhow::Result<()> {
     let method = if change.is_some() { Method::POST } else { Method::GET };
     let path = format!("/budgets?{}", options.query());
     let response = request(&options.admin.address(), method, &path, change.unwrap_or_default()).await?;
+
     let report: BudgetReport = serde_json::from_slice(&response)
         .context("the response is not from quotum. Check that --admin is a pod's admin port")?;
+
     let text = if options.json { terminal::json(String::from_utf8_lossy(&response).trim_end()) } else { show(&report) };
     print(format_args!("{text}"))?;
+
     anyhow::ensure!(
         report.adjusted.is_none_or(|adjusted| adjusted.confirmed),
         "the change was sent, but the pod does not show it. It may be waiting for another pod, or the limit already \
@@ -112,10 +122,13 @@ pub(crate) async fn run(options: Options) -> anyhow::Result<()> {
 fn show(report: &BudgetReport) -> String {
     let mut parts = Vec::from_iter(report.adjusted.as_ref().map(show_change));
     for (title, accounts) in [("DEPLOYMENT", &report.deployments), ("CALLER", &report.callers)] {
-        parts.extend((!accounts.is_empty()).then(|| table(title, accounts)));
+        if !accounts.is_empty() {
+            parts.push(table(title, accounts));
+        }
         parts.extend(debts(title, accounts));
         parts.extend(unreachable(title, accounts));
     }
+
     if report.callers_omitted > 0 {
         parts.push(format!("{} more callers with lower usage are not shown.", report.callers_omitted));
     }
@@ -129,17 +142,20 @@ fn show(report: &BudgetReport) -> String {
         parts
             .push("The configuration names no such caller or budget. To look one up, name it as in user=alice.".into());
     }
+
     parts.join("\n\n")
 }
 
 fn show_change(Adjusted { unit, window, before, change, debt_cleared, .. }: &Adjusted) -> String {
-    let [from, to] = [*before, before + change].map(|amount| format_amount(amount, unit));
+    let from = format_amount(*before, unit);
+    let to = format_amount(before + change, unit);
     let limit = terminal::line(&format!("{unit}, {window}"));
     let usage = if *change == 0.0 {
         format!("Usage ({limit}) is already {from}.")
     } else {
         format!("Changed usage ({limit}) from {from} to {to}.")
     };
+
     if *debt_cleared > 0.0 {
         format!("{usage} Cleared a debt of {}.", format_amount(*debt_cleared, unit))
     } else {
@@ -147,15 +163,26 @@ fn show_change(Adjusted { unit, window, before, change, debt_cleared, .. }: &Adj
     }
 }
 
+/// Returns every limit of these accounts, each with its account.
+fn limits(accounts: &[AccountUsage]) -> impl Iterator<Item = (&AccountUsage, &LimitUsage)> {
+    accounts.iter().flat_map(|account| account.limits.iter().map(move |usage| (account, usage)))
+}
+
+/// Returns the cells that start a limit's row: its account's name, its unit and its window.
+fn first_cells(account: &AccountUsage, usage: &LimitUsage) -> [String; 3] {
+    [account.name.clone(), usage.unit.clone(), usage.window.clone()]
+}
+
 /// Formats one row for each limit that has a debt, if any has.
 fn debts(title: &str, accounts: &[AccountUsage]) -> Option<String> {
     let mut rows = vec![[title, "UNIT", "WINDOW", "DEBT", "ENDS"].map(str::to_owned)];
-    for (account, usage) in accounts.iter().flat_map(|it| it.limits.iter().map(move |usage| (it, usage))) {
+    for (account, usage) in limits(accounts) {
         let (Some(delay), Some(time)) = (usage.debt_ends_in_ms, usage.debt_ends_at_unix_ms) else { continue };
-        let [name, unit, window] = [&account.name, &usage.unit, &usage.window].map(String::clone);
+        let [name, unit, window] = first_cells(account, usage);
         let ends = format!("in {} ({})", format_duration(delay), format_time(time));
         rows.push([name, unit, window, format_amount(usage.debt, &usage.unit), ends]);
     }
+
     let note = "Usage above a limit is a debt, which the next windows repay. --reset clears it:";
     (rows.len() > 1).then(|| format!("{note}\n{}", format_table(&rows, 3..4)))
 }
@@ -163,12 +190,11 @@ fn debts(title: &str, accounts: &[AccountUsage]) -> Option<String> {
 /// Formats one row for each limit of which unreachable pods hold a part, if there is any.
 fn unreachable(title: &str, accounts: &[AccountUsage]) -> Option<String> {
     let mut rows = vec![[title, "UNIT", "WINDOW", "UNREACHABLE"].map(str::to_owned)];
-    for account in accounts {
-        for usage in account.limits.iter().filter(|usage| usage.unreachable > 0.0) {
-            let [name, unit, window] = [&account.name, &usage.unit, &usage.window].map(String::clone);
-            rows.push([name, unit, window, format_amount(usage.unreachable, &usage.unit)]);
-        }
+    for (account, usage) in limits(accounts).filter(|(_, usage)| usage.unreachable > 0.0) {
+        let [name, unit, window] = first_cells(account, usage);
+        rows.push([name, unit, window, format_amount(usage.unreachable, &usage.unit)]);
     }
+
     let note = "While a pod is unreachable, USED can include credit that another pod has borrowed and not spent. It is not \
                 lost.\nREMAINING includes these shares of unreachable pods:";
     (rows.len() > 1).then(|| format!("{note}\n{}", format_table(&rows, 3..4)))
@@ -176,32 +202,41 @@ fn unreachable(title: &str, accounts: &[AccountUsage]) -> Option<String> {
 
 /// Formats one row for each limit of each account.
 fn table(title: &str, accounts: &[AccountUsage]) -> String {
-    let rule = if accounts.iter().any(|it| it.rule.is_some()) { "RULE" } else { "" };
+    let rule = if accounts.iter().any(|account| account.rule.is_some()) { "RULE" } else { "" };
     let headings = [title, "UNIT", "WINDOW", "USED", "LIMIT", "USE", "REMAINING", "RESETS", rule];
-    let (mut rows, mut reserved) = (vec![headings.map(str::to_owned)], Vec::new());
-    for (account, usage) in accounts.iter().flat_map(|it| it.limits.iter().map(move |usage| (it, usage))) {
-        let [name, unit, window] = [&account.name, &usage.unit, &usage.window].map(String::clone);
-        let [mut used, limit, remaining] =
-            [usage.used, usage.limit, usage.remaining].map(|it| format_amount(it, &unit));
+    let mut rows = vec![headings.map(str::to_owned)];
+    let mut reserved = Vec::new();
+
+    for (account, usage) in limits(accounts) {
+        let [name, unit, window] = first_cells(account, usage);
+        let mut used = format_amount(usage.used, &unit);
+        let limit = format_amount(usage.limit, &unit);
+        let remaining = format_amount(usage.remaining, &unit);
         let resets = format!("in {} ({})", format_duration(usage.resets_in_ms), format_time(usage.resets_at_unix_ms));
         let resets = if usage.observed { format!("{resets}, not enforced") } else { resets };
+
         let mut part = format!("{}%", percent(usage));
         if usage.unreported > 0.0 {
             // Other pods hold this much, and have not reported whether they have used it.
             used = format!("{} to {used}", format_amount((usage.used - usage.unreported).max(0.0), &unit));
             part = format!("up to {part}");
         }
+
         if usage.reserved > 0.0 {
-            let [spent, held] = [usage.used - usage.reserved, usage.reserved].map(|it| format_amount(it, &unit));
+            let spent = format_amount(usage.used - usage.reserved, &unit);
+            let held = format_amount(usage.reserved, &unit);
             reserved.push([name.clone(), unit.clone(), window.clone(), spent, held]);
         }
+
         let until = account.rule_expires_at_unix_ms.map(|time| format!(", until {}", format_time(time)));
         let rule = account.rule.iter().cloned().chain(until).collect();
         rows.push([name, unit, window, used, limit, part, remaining, resets, rule]);
     }
+
     if reserved.is_empty() {
         return format_table(&rows, 3..7);
     }
+
     reserved.insert(0, [title, "UNIT", "WINDOW", "SPENT", "RESERVED"].map(str::to_owned));
     let note = "USED includes what is reserved for requests in flight, also at pods that have crashed:";
     format!("{}\n\n{note}\n{}", format_table(&rows, 3..7), format_table(&reserved, 3..5))

@@ -56,6 +56,7 @@ impl Process {
     ) -> Result<Option<Self>> {
         let log = folder.map(|folder| folder.path.join(format!("{name}.log")));
         let errors = log.as_ref().map_or(Ok(Stdio::inherit()), |log| fs::File::create(log).map(Stdio::from))?;
+
         let mut child = Command::new(std::env::current_exe()?)
             .args(arguments)
             // The child's stdin closes whenever this process exits, even by SIGKILL.
@@ -68,10 +69,12 @@ impl Process {
             .kill_on_drop(true)
             .spawn()
             .with_context(|| format!("cannot start {name}"))?;
+
         let out = child.stdout.take().context("no standard output")?;
         let mut out = BufReader::new(out);
         let mut line = String::new();
         let read = tokio::time::timeout(START_TIMEOUT, out.read_line(&mut line)).await;
+
         match read {
             Ok(Ok(length)) if length > 0 => {
                 let line = serde_json::from_str(&line)

@@ -44,9 +44,11 @@ impl Client {
         connector.enforce_http(tls.is_none());
         connector.set_nodelay(true);
         connector.set_connect_timeout(Some(Duration::from_secs(5)));
+
         let tls = tls.unwrap_or_else(|| {
             ClientConfig::builder().with_root_certificates(RootCertStore::empty()).with_no_client_auth()
         });
+
         // Some servers close an idle connection after 2 s, and a request sent at that moment would fail.
         let client = HyperClient::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
@@ -68,6 +70,7 @@ impl Client {
         *request.uri_mut() = url.parse().with_context(|| format!("{url} is not a URL"))?;
         *request.headers_mut() = headers;
         request.headers_mut().insert(header::CONTENT_TYPE, header::HeaderValue::from_static("application/json"));
+
         // A query may contain an API key that was typed instead of its hash.
         let url = url.split('?').next().unwrap_or(url);
         self.0.request(request).await.with_context(|| format!("the request to {url} failed"))
@@ -77,6 +80,7 @@ impl Client {
     pub(crate) async fn fetch(&self, method: Method, url: &str, body: Bytes) -> Result<(StatusCode, Bytes)> {
         let response = self.send(method, url, HeaderMap::new(), body).await?;
         let status = response.status();
+
         let body = Limited::new(response.into_body(), MAX_RESPONSE).collect().await;
         let body = body.map_err(|error| anyhow::anyhow!("cannot read the response from {url}: {error}"))?;
         Ok((status, body.to_bytes()))

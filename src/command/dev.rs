@@ -58,12 +58,14 @@ struct Pod {
 /// Runs the pods until SIGINT or SIGTERM.
 pub(crate) async fn run(mut options: Options) -> ExitCode {
     options.config = options.config.or(options.file.take());
+
     for (name, _) in std::env::vars_os().filter(|(_, value)| !value.is_empty()) {
         // The operator's key is for other commands in the same shell.
         if let Some(name) = name.to_str().filter(|name| is_setting(name) && *name != "QUOTUM_ADMIN_KEY") {
             print_error(format_args!("quotum: dev ignores {name}. Its pods take their settings only from --config."));
         }
     }
+
     let listener = match bind_at(options.listen).await {
         Ok(listener) => listener,
         Err(error) => {
@@ -74,6 +76,7 @@ pub(crate) async fn run(mut options: Options) -> ExitCode {
             return ExitCode::from(NO_PORT);
         }
     };
+
     // Dropping a pod kills its process.
     let mut pod_tasks = JoinSet::new();
     let ended = tokio::select! {
@@ -81,9 +84,11 @@ pub(crate) async fn run(mut options: Options) -> ExitCode {
         _ = demo::interrupted() => Ok(()),
         ended = serve(&options, listener, &mut pod_tasks) => ended,
     };
+
     pod_tasks.shutdown().await;
     // Wait for all pods to exit, so that an immediate restart finds the default admin port free.
     while rustix::process::wait(WaitOptions::empty()).is_ok() {}
+
     match ended {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -97,11 +102,11 @@ async fn serve(options: &Options, listener: TcpListener, pod_tasks: &mut JoinSet
     let folder = Folder::new()?;
     let pods = start(options, &folder).await?;
     wait_for_shares(&pods).await?;
+
     let at = listener.local_addr()?;
-    print(format_args!(
-        "{}",
-        if options.json { as_json(at, &pods) } else { as_text(at, &pods, options.config.is_some()) }
-    ))?;
+    let text = if options.json { as_json(at, &pods) } else { as_text(at, &pods, options.config.is_some()) };
+    print(format_args!("{text}"))?;
+
     let proxies: Vec<SocketAddr> = pods.iter().map(|pod| pod.proxy).collect();
     for pod in pods {
         pod_tasks.spawn(report_exit(pod));
@@ -123,6 +128,7 @@ async fn start(options: &Options, folder: &Folder) -> Result<Vec<Pod>> {
 async fn start_once(options: &Options, folder: &Folder) -> Result<Option<Vec<Pod>>> {
     let gossip: Vec<String> = free_ports(options.pods)?.iter().map(|port| format!("127.0.0.1:{port}")).collect();
     let seeds = gossip.join(",");
+
     let mut pods = Vec::new();
     for (number, own) in gossip.iter().enumerate() {
         let name = format!("pod-{}", number + 1);
@@ -135,6 +141,7 @@ async fn start_once(options: &Options, folder: &Folder) -> Result<Option<Vec<Pod
         if let Some(config) = &options.config {
             arguments.extend(["--config", config.to_str().context("the path of --config is not UTF-8")?]);
         }
+
         // The pods inherit the environment for its upstream API keys, but not quotum's own settings, which configure
         // a single pod. Each pod needs its own state directory.
         let mut variables: Vec<_> =
@@ -143,12 +150,14 @@ async fn start_once(options: &Options, folder: &Folder) -> Result<Option<Vec<Pod
         if std::env::var_os("RUST_LOG").is_none() {
             variables.push(("RUST_LOG".into(), "warn".into()));
         }
+
         let Some(process) = Process::start(None, &name, &arguments, variables).await? else { return Ok(None) };
         let proxy =
             process.startup_line["proxy"].as_str().context("the pod did not print its proxy address")?.parse()?;
         let admin = url(&process.startup_line["admin"])?;
         pods.push(Pod { name, proxy, admin, process });
     }
+
     Ok(Some(pods))
 }
 
@@ -156,6 +165,7 @@ async fn start_once(options: &Options, folder: &Folder) -> Result<Option<Vec<Pod
 async fn wait_for_shares(pods: &[Pod]) -> Result<()> {
     let client = Client::new();
     let began = tokio::time::Instant::now();
+
     for pod in pods {
         loop {
             let status: PodStatus = client.json(&format!("{}/status", pod.admin)).await?;
@@ -165,6 +175,7 @@ async fn wait_for_shares(pods: &[Pod]) -> Result<()> {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
+
     Ok(())
 }
 
@@ -182,13 +193,16 @@ fn as_json(at: SocketAddr, pods: &[Pod]) -> String {
 }
 
 fn as_text(at: SocketAddr, pods: &[Pod], has_config: bool) -> String {
-    let (count, scheme) = (pods.len(), if has_tls(pods) { "https" } else { "http" });
+    let count = pods.len();
+    let scheme = if has_tls(pods) { "https" } else { "http" };
+
     let mut lines =
         vec![format!("{count} pods share the limits behind {scheme}://{at}/v1. Press Ctrl-C to stop them.")];
     for pod in pods {
         let process = pod.process.child.id().unwrap_or_default();
         lines.push(format!("  {}  {scheme}://{}/v1  pid {process}  admin page {}/", pod.name, pod.proxy, pod.admin));
     }
+
     if !has_config {
         let body = r#"{"model": "stub", "messages": [{"role": "user", "content": "hello"}]}"#;
         lines.push(
@@ -196,6 +210,7 @@ fn as_text(at: SocketAddr, pods: &[Pod], has_config: bool) -> String {
         );
         lines.push(format!("  curl {at}/v1/chat/completions -H 'content-type: application/json' -d '{body}'"));
     }
+
     lines.join("\n")
 }
 
@@ -211,10 +226,12 @@ async fn balance(listener: &TcpListener, proxies: &[SocketAddr]) -> Result<()> {
     for turn in 0.. {
         let (mut caller, _) = listener.accept().await.context("cannot accept more connections")?;
         let order: Vec<SocketAddr> = (0..proxies.len()).map(|step| proxies[(turn + step) % proxies.len()]).collect();
+
         tokio::spawn(async move {
             for proxy in order {
                 if let Ok(mut pod) = TcpStream::connect(proxy).await {
-                    let _ = (caller.set_nodelay(true), pod.set_nodelay(true));
+                    let _ = caller.set_nodelay(true);
+                    let _ = pod.set_nodelay(true);
                     // An error only means that one side closed the connection.
                     let _ = tokio::io::copy_bidirectional(&mut caller, &mut pod).await;
                     return;

@@ -85,6 +85,7 @@ fn expiry(text: &str) -> Result<Timestamp, &'static str> {
             parse_expiry(text).map_err(|_| "write a duration or a time: 90d, 2027-03-31 or 2027-03-31T17:00:00Z")?
         }
     };
+
     if time > now { Ok(time) } else { Err("this time has passed. A date stands for 00:00 UTC on that day") }
 }
 
@@ -98,12 +99,14 @@ impl Options {
     fn fields(&self) -> Result<Vec<(&'static str, Value)>, String> {
         let own = [("team", &self.team), (USER, &self.user)];
         let own = own.into_iter().filter_map(|(label, value)| Some((label, value.as_ref()?)));
+
         let mut labels = BTreeMap::new();
         for (label, value) in own.chain(self.label.iter().map(|(label, value)| (label.as_str(), value))) {
             if labels.insert(label, value).is_some() {
                 return Err(format!("the label `{label}` is given twice. Remove one of its values"));
             }
         }
+
         let fields = [
             ("name", json!(self.name)),
             ("team", json!(labels.remove("team"))),
@@ -117,11 +120,14 @@ impl Options {
 }
 
 pub(crate) fn run(Command::New(options): Command) -> ExitCode {
-    let problem = match options.fields().map(|fields| create(fields, &options)) {
+    let problem = match options.fields() {
         Err(problem) => problem,
-        Ok(Err(error)) if error.is::<ConfigError>() => format!("{error}:\n{}", error.root_cause()),
-        Ok(result) => return to_exit_code(result),
+        Ok(fields) => match create(fields, &options) {
+            Err(error) if error.is::<ConfigError>() => format!("{error}:\n{}", error.root_cause()),
+            result => return to_exit_code(result),
+        },
     };
+
     print_error(format_args!("quotum: {problem}"));
     ExitCode::from(BAD_CONFIG)
 }
@@ -130,23 +136,28 @@ fn create(mut fields: Vec<(&'static str, Value)>, options: &Options) -> anyhow::
     let mut random = [0; 32];
     getrandom::fill(&mut random).map_err(|error| anyhow::anyhow!("cannot get random numbers: {error}"))?;
     let key = format!("{PREFIX}{}", hex(&random));
+
     fields.insert(0, ("sha256", hex(digest(&SHA256, key.as_bytes()).as_ref()).into()));
     let lines: Vec<String> = fields.iter().map(|(name, value)| format!("{name}: {}", yaml(value))).collect();
     let text = format!("  - {}", lines.join("\n    "));
+
     if let Some(path) = &options.add_to {
         add_key(path, &lines).with_context(|| format!("no key was added to {}", path.display()))?;
     }
+
     if options.json {
         let entry: Map<String, Value> = fields.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
         let all = json!({"key": key, "entry": entry, "yaml": text});
         return Ok(print(format_args!("{}", terminal::json(&all.to_string())))?);
     }
+
     if let Some(path) = &options.add_to {
         if std::io::stderr().is_terminal() {
             print_error(format_args!("The key's hash was added to {}. Pods reload it within 5 s.", path.display()));
         }
         return print(format_args!("{key}")).context("the key is lost, so remove its entry, which is the last one");
     }
+
     writeln!(
         std::io::stderr(),
         "API key: {key}\nIt is not stored and cannot be shown again. Its entry belongs under `keys:` in the callers file."

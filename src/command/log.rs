@@ -35,10 +35,11 @@ impl Write for JsonLog {
 /// If `is_ratelimit` is set, `LOG_LEVEL` and `LOG_FORMAT` override the defaults. Invalid values are ignored here and
 /// reported when the configuration is loaded.
 pub(crate) fn start(filter: Option<&str>, is_ratelimit: bool) {
-    let variable = |name| environment(name).filter(|_| is_ratelimit);
+    let variable = |name| if is_ratelimit { environment(name) } else { None };
     let usual = variable("LOG_LEVEL").and_then(|level| ratelimit::log_filter(&level)).unwrap_or(DEFAULT_FILTER);
     let is_terminal = io::stderr().is_terminal();
     let is_json = variable("LOG_FORMAT").and_then(|format| ratelimit::is_json_log(&format)).unwrap_or(!is_terminal);
+
     let read = filter.map(EnvFilter::try_new).transpose();
     // An invalid filter must not prevent the pod from starting.
     let (filter, filter_error) = match read {
@@ -46,6 +47,7 @@ pub(crate) fn start(filter: Option<&str>, is_ratelimit: bool) {
         Err(error) => (None, Some(error)),
     };
     let filter = filter.unwrap_or_else(|| EnvFilter::new(usual));
+
     let logs = tracing_subscriber::fmt().with_env_filter(filter);
     // By default a failed log write is itself reported on stderr, which then panics. A full disk must not stop a pod.
     let logs = logs.log_internal_errors(false);
@@ -56,6 +58,7 @@ pub(crate) fn start(filter: Option<&str>, is_ratelimit: bool) {
         let fields = debug_fn(|out, field, value| terminal::log_field(out, field.name(), value));
         logs.fmt_fields(fields.delimited(" ")).with_writer(LogOutput::default).try_init()
     };
+
     std::panic::set_hook(Box::new(log_panic));
     if let Some(error) = filter_error {
         tracing::warn!(event = "log_filter_refused", %error, "RUST_LOG is invalid; using the default filter {usual}");
@@ -69,11 +72,14 @@ pub(crate) fn fatal(what: std::fmt::Arguments<'_>) {
 
 /// Replaces the default panic hook, which would block its thread on a stalled reader.
 fn log_panic(panic: &std::panic::PanicHookInfo<'_>) {
-    let (thread, backtrace) = (std::thread::current(), Backtrace::capture());
+    let thread = std::thread::current();
+    let backtrace = Backtrace::capture();
+
     let mut text = format!("thread '{}' {panic}\n", thread.name().unwrap_or("<unnamed>"));
     if backtrace.status() == BacktraceStatus::Captured {
         text += &backtrace.to_string();
     }
+
     if thread.name() == Some("main") {
         LogOutput::fatal(&text);
     } else {

@@ -363,6 +363,7 @@ fn main() -> ExitCode {
             return ExitCode::from(code);
         }
     };
+
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
@@ -370,6 +371,7 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
+
     let code = runtime.block_on(run(cli.command));
     // Do not wait for background tasks that are still running.
     runtime.shutdown_timeout(Duration::from_millis(100));
@@ -405,12 +407,14 @@ async fn run(command: Command) -> ExitCode {
 fn help(topic: Option<&str>) -> ExitCode {
     let mut command = Cli::command();
     command.build();
+
     let page = PAGES.iter().find(|(name, _)| Some(*name) == topic).map(|(_, page)| (*page).to_owned());
     let text = page.or_else(|| match topic {
         None => Some(command.render_long_help().to_string()),
         // `build` above makes the usage line show the full name, such as `quotum serve`.
         Some(topic) => Some(command.find_subcommand_mut(topic)?.render_long_help().to_string()),
     });
+
     match text {
         Some(text) => to_exit_code(print(format_args!("{}", text.trim_end())).map_err(Into::into)),
         None => {
@@ -448,6 +452,7 @@ fn print_error(what: std::fmt::Arguments<'_>) {
 
 async fn serve(serve: Serve) -> ExitCode {
     log::start(config::environment("RUST_LOG").as_deref(), serve.is_ratelimit);
+
     if !serve.ignored.is_empty() {
         tracing::warn!(
             event = "config_remark",
@@ -461,11 +466,13 @@ async fn serve(serve: Serve) -> ExitCode {
             "QUOTUM_OVERRUNS is ignored, because only the LiteLLM callback reads it. Set `overruns` in the callers file."
         );
     }
+
     if serve.end_with_stdin
         && let Err(error) = end_with_stdin()
     {
         return to_exit_code(Err(error.into()));
     }
+
     let flags = Flags {
         running_preset: None,
         node: serve.node,
@@ -479,6 +486,7 @@ async fn serve(serve: Serve) -> ExitCode {
         is_ratelimit: serve.is_ratelimit,
     };
     let source = config::Source { path: serve.config.or(serve.file), flags };
+
     let config = match source.load() {
         Ok(config) => config,
         Err(error) => {
@@ -486,6 +494,7 @@ async fn serve(serve: Serve) -> ExitCode {
             return ExitCode::from(error.exit_code());
         }
     };
+
     match server::serve(config, source).await {
         Ok(()) => {
             quotum::telemetry::LogOutput::finish();
@@ -515,14 +524,18 @@ async fn serve_stub_at(options: Stub, listener: tokio::net::TcpListener) -> anyh
     if options.end_with_stdin {
         end_with_stdin()?;
     }
-    if let Err(error) = print(format_args!("{}", json!({"stub": listener.local_addr()?.to_string()}))) {
+
+    let startup_line = json!({"stub": listener.local_addr()?.to_string()});
+    if let Err(error) = print(format_args!("{startup_line}")) {
         print_error(format_args!("quotum: {error}. The stub keeps running."));
     }
+
     let behaviour = stub::Behaviour {
         first_byte: Duration::from_millis(options.first_byte_ms),
         body: Duration::from_millis(options.body_ms),
         bytes_per_token: options.bytes_per_token,
     };
+
     let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
     let stop = async move {
         tokio::select! {
@@ -531,6 +544,7 @@ async fn serve_stub_at(options: Stub, listener: tokio::net::TcpListener) -> anyh
             _ = tokio::signal::ctrl_c() => {}
         }
     };
+
     stub::serve(stub::Stub::new(behaviour), listener, stop).await;
     Ok(())
 }

@@ -8,10 +8,12 @@ use std::path::Path;
 /// the rate limit service, unless the first is one of `commands` or a help or version flag.
 pub(crate) fn arguments(mut given: Vec<OsString>, commands: &[&str]) -> Vec<OsString> {
     let name = given.first().map(Path::new).and_then(Path::file_name);
-    let is_known = |first: &OsString| commands.iter().chain(&["-h", "--help", "-V", "--version"]).any(|it| first == it);
+    let is_known =
+        |first: &OsString| commands.iter().chain(&["-h", "--help", "-V", "--version"]).any(|known| first == known);
     if name.is_none_or(|name| name != "ratelimit") || given.get(1).is_some_and(is_known) {
         return given;
     }
+
     let ignored = redact_values(&given.split_off(1));
     given.extend(["serve", "--is-ratelimit"].map(Into::into));
     given.extend(ignored.iter().map(|argument| format!("--ignored={argument}").into()));
@@ -26,8 +28,11 @@ fn redact_values(arguments: &[OsString]) -> Vec<String> {
         let is_flag = argument.starts_with('-');
         let is_value = follows_flag && !is_flag;
         follows_flag = is_flag && !argument.contains('=');
+
+        if is_value {
+            return "<hidden>".to_owned();
+        }
         match argument.split_once('=') {
-            _ if is_value => "<hidden>".to_owned(),
             Some((name, _)) => format!("{name}=<hidden>"),
             None => argument.to_string(),
         }

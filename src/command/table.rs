@@ -12,8 +12,11 @@ const MAX_WIDTH: usize = 60;
 pub(crate) fn format_table(rows: &[impl AsRef<[String]>], figures: Range<usize>) -> String {
     let escaped = |row: &[String]| row.iter().map(|text| terminal::line(text)).collect();
     let rows: Vec<Vec<String>> = rows.iter().map(|row| escaped(row.as_ref())).collect();
+
     let width = |i| rows.iter().filter_map(|row| row.get(i)).map(|text: &String| text.width()).max().unwrap_or(0);
-    let widths: Vec<usize> = (0..rows.iter().map(Vec::len).max().unwrap_or(0)).map(width).collect();
+    let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
+    let widths: Vec<usize> = (0..columns).map(width).collect();
+
     let cell = |(i, text): (usize, &String)| {
         let padding = " ".repeat(widths[i].min(MAX_WIDTH).saturating_sub(text.width()));
         if figures.contains(&i) { format!("{padding}{text}") } else { format!("{text}{padding}") }

@@ -23,6 +23,7 @@ impl Fleet {
     /// Starts a stub and the pods. In `Mode::Strict` the pods form a cluster, and in `Mode::Isolated` each runs alone.
     pub(super) async fn start(options: &Options, mode: Mode) -> Result<Self> {
         let folder = Folder::new()?;
+
         let stub_process = Process::start(
             Some(&folder),
             "stub",
@@ -31,12 +32,14 @@ impl Fleet {
         );
         let stub_process = stub_process.await?.context("the stub found no free port")?;
         let stub = url(&stub_process.startup_line["stub"])?;
+
         for _ in 0..START_ATTEMPTS {
             let Some(pods) = start_pods(&folder, options, mode, &stub).await? else { continue };
             let proxies = pods.iter().map(|pod| url(&pod.startup_line["proxy"])).collect::<Result<_>>()?;
             let admins = pods.iter().map(|pod| url(&pod.startup_line["admin"])).collect::<Result<_>>()?;
             return Ok(Self { pods, stub_process, stub, proxies, admins, _folder: folder });
         }
+
         bail!("other processes took the ports chosen for the pods {START_ATTEMPTS} times in a row. Try again.");
     }
 
@@ -67,18 +70,21 @@ async fn start_pods(folder: &Folder, options: &Options, mode: Mode, stub: &str) 
         Mode::Isolated => Vec::new(),
         Mode::Strict => free_ports(options.replicas)?,
     };
+
     let mut pods = Vec::new();
     for number in 0..options.replicas {
-        let name =
-            format!("pod-{}", char::from(b'a' + (number % 26) as u8).to_string().repeat(1 + number as usize / 26));
+        let letter = char::from(b'a' + (number % 26) as u8);
+        let name = format!("pod-{}", letter.to_string().repeat(1 + number as usize / 26));
         let config = folder.path.join(format!("{name}.yaml"));
         fs::write(&config, config_text(options, stub, &name, &gossip, number as usize))?;
+
         let config = config.to_str().context("the temporary folder's path is not UTF-8")?;
         match Process::start(Some(folder), &name, &["serve", "--config", config], []).await? {
             Some(pod) => pods.push(pod),
             None => return Ok(None),
         }
     }
+
     Ok(Some(pods))
 }
 
@@ -93,9 +99,12 @@ fn config_text(options: &Options, stub: &str, name: &str, gossip: &[u16], number
             )
         }
     };
+
     // Scale the default waits (5 s, and 50 s in a burst), which suit a one-minute window, down to shorter windows.
     let scale_ms = options.window.as_millis().min(60_000);
-    let (wait_ms, burst_wait_ms) = (scale_ms / 12, scale_ms * 5 / 6);
+    let wait_ms = scale_ms / 12;
+    let burst_wait_ms = scale_ms * 5 / 6;
+
     format!(
         "node: {{ name: {name} }}\n{fleet}proxy: {{ listen: '127.0.0.1:0' }}\nadmin: {{ listen: '127.0.0.1:0' }}\n\
          deployments:\n  - id: demo\n    model: demo\n    upstream: {stub}/v1\n    reserve: bound\n    \

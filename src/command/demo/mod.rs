@@ -39,12 +39,14 @@ pub(crate) async fn run(options: Options) -> ExitCode {
         print_error(format_args!("quotum: {why}"));
         return ExitCode::from(BAD_CONFIG);
     }
+
     // A signal drops the `both_runs` future, which kills the child processes.
     let finished = tokio::select! {
         biased;
         code = interrupted() => return ExitCode::from(code),
         finished = both_runs(&options) => finished,
     };
+
     match finished {
         Ok(report) => {
             let text = if options.json {
@@ -52,6 +54,7 @@ pub(crate) async fn run(options: Options) -> ExitCode {
             } else {
                 format!("{}\n{}", report.text(!cfg!(debug_assertions)), next_step())
             };
+
             match print(format_args!("{text}")) {
                 Ok(()) => ExitCode::from(report.exit_code()),
                 // The report is the demo's only result, so failing to print it is an error.
@@ -79,6 +82,7 @@ pub(crate) async fn interrupted() -> u8 {
         Ok(terminate) => terminate,
         Err(_) => std::future::pending().await,
     };
+
     tokio::select! {
         biased;
         _ = tokio::signal::ctrl_c() => 130,
@@ -88,10 +92,12 @@ pub(crate) async fn interrupted() -> u8 {
 
 async fn both_runs(options: &Options) -> Result<Report> {
     let trace = workload::arrivals(options, getrandom::u64().context("cannot get a random seed for the workload")?);
+
     let mut runs = Vec::new();
     for mode in [Mode::Isolated, Mode::Strict] {
         runs.push(one_run(options, mode, &trace).await.with_context(|| format!("run \"{}\"", mode.label()))?);
     }
+
     Ok(Report::new(options, runs))
 }
 
@@ -99,19 +105,24 @@ async fn one_run(options: &Options, mode: Mode, trace: &[Arrival]) -> Result<Run
     progress(options, &format!("{}: starting a stub upstream and {} pods", mode.label(), options.replicas));
     let fleet = Fleet::start(options, mode).await?;
     let client = Client::new();
+
     let began = tokio::time::Instant::now();
     while !every_pod_has_its_share(&client, &fleet).await? {
         ensure!(began.elapsed() < SHARE_TIMEOUT, "some pods had no share of the limit after {SHARE_TIMEOUT:?}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
+
     for pod in fleet.proxies() {
         // Opens a connection to each pod, so that the first request's time does not include it.
         client.get(&format!("{pod}/v1/models")).await?;
     }
-    let (now, lead_in) = (unix_now()?, u64::try_from(options.lead_in().as_millis())?);
+
+    let now = unix_now()?;
+    let lead_in = u64::try_from(options.lead_in().as_millis())?;
     let window_ms = u64::try_from(options.window.as_millis())?;
     // Every pod has a share of the current window, so it will also have a share of every later one.
     let first = (now + lead_in).div_ceil(window_ms) * window_ms;
+
     let limit = options.limit;
     progress(
         options,
@@ -125,12 +136,14 @@ async fn one_run(options: &Options, mode: Mode, trace: &[Arrival]) -> Result<Run
     let urls = fleet.proxies().iter().map(|pod| format!("{pod}/v1/chat/completions")).collect();
     let load = Load { client: client.clone(), urls, requests: Arc::new(options.clone()), timeout: REQUEST_TIMEOUT };
     let outcomes = load.drive("r", first - lead_in, trace).await?;
+
     let ledger = settled_ledger(&client, fleet.stub()).await?;
     let mut statuses = Vec::new();
     for admin in fleet.admins() {
         statuses.push(client.json(&format!("{admin}/status")).await?);
     }
     fleet.stop().await;
+
     let run = Run::count(options, mode, first, &outcomes, &ledger, &statuses)?;
     progress(options, &format!("{}: the busiest window used {} tokens", mode.label(), run.admitted_max()));
     Ok(run)
@@ -155,6 +168,7 @@ async fn settled_ledger(client: &Client, stub: &str) -> Result<Vec<Value>> {
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
+
     bail!("timed out waiting for the stub upstream to finish its responses");
 }
 

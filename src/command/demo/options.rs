@@ -86,6 +86,7 @@ impl Options {
         if !(overload > 0.0 && overload <= 100.0) {
             return Err("out of range: --overload is above 0 and at most 100".into());
         }
+
         // The load starts half a window early.
         let requests = self.requests_in(f64::from(self.windows) + 0.5);
         if requests > MAX_REQUESTS {
@@ -100,6 +101,7 @@ impl Options {
                  --limit or --overload."
             ));
         }
+
         Ok(())
     }
 }

@@ -34,7 +34,9 @@ pub(super) struct Run {
     rejection_ms: Vec<f64>,
     /// How long each admitted request was queued for quota.
     wait_ms: Vec<f64>,
-    decision_ns: (u64, u64),
+    /// The percentiles of the time that a limiter's decision took.
+    decision_p50_ns: u64,
+    decision_p99_ns: u64,
 }
 
 impl Run {
@@ -49,16 +51,22 @@ impl Run {
     ) -> Result<Self> {
         let window_ms = u64::try_from(options.window.as_millis())?;
         let is_measured = |unix_ms| (first..first + window_ms * u64::from(options.windows)).contains(&unix_ms);
-        let (mut used, mut service_us) = (Vec::new(), BTreeMap::new());
+
+        let mut used = Vec::new();
+        let mut service_us = BTreeMap::new();
         for record in ledger {
             service_us.insert(record["id"].as_str().unwrap_or_default(), number(record, "service_us")?);
             let tokens = number(record, "prompt_tokens")? + number(record, "completion_tokens")?;
             used.push((number(record, "arrived_unix_ms")?, tokens));
         }
+
         let admitted = used.iter().filter(|(at, _)| is_measured(*at)).count();
-        let offered = outcomes.iter().map(|it| (it.sent_unix_ms, it.arrival.prompt + it.arrival.output)).collect();
-        let [used, offered] = [used, offered].map(|it| per_interval(it, first, window_ms, options.windows as usize));
+        let offered =
+            outcomes.iter().map(|outcome| (outcome.sent_unix_ms, outcome.arrival.prompt + outcome.arrival.output));
+        let used = per_interval(used, first, window_ms, options.windows as usize);
+        let offered = per_interval(offered, first, window_ms, options.windows as usize);
         let windows = (first..).step_by(window_ms as usize).zip(used).collect();
+
         let mut run = Self {
             mode,
             windows,
@@ -70,8 +78,10 @@ impl Run {
             added_ms: Vec::new(),
             rejection_ms: Vec::new(),
             wait_ms: Vec::new(),
-            decision_ns: (0, 0),
+            decision_p50_ns: 0,
+            decision_p99_ns: 0,
         };
+
         for outcome in outcomes {
             match (&outcome.kind, is_measured(outcome.sent_unix_ms)) {
                 (Kind::Failed(why), _) => run.failures.push(why.clone()),
@@ -89,10 +99,13 @@ impl Run {
                 (_, false) => {}
             }
         }
+
         for decisions in statuses.iter().filter_map(|status| status.decision_ns) {
             // The slowest pod is shown.
-            run.decision_ns = (run.decision_ns.0.max(decisions.p50), run.decision_ns.1.max(decisions.p99));
+            run.decision_p50_ns = run.decision_p50_ns.max(decisions.p50);
+            run.decision_p99_ns = run.decision_p99_ns.max(decisions.p99);
         }
+
         run.added_ms.sort_by(f64::total_cmp);
         run.rejection_ms.sort_by(f64::total_cmp);
         run.wait_ms.sort_by(f64::total_cmp);
@@ -108,11 +121,10 @@ impl Run {
     }
 
     fn utilization(&self) -> f64 {
-        let shares = self
-            .windows
-            .iter()
-            .zip(&self.offered)
-            .map(|((_, admitted), offered)| *admitted as f64 / (*offered).min(self.limit).max(1) as f64);
+        let shares = self.windows.iter().zip(&self.offered).map(|((_, admitted), offered)| {
+            let possible = (*offered).min(self.limit).max(1);
+            *admitted as f64 / possible as f64
+        });
         shares.sum::<f64>() / self.windows.len().max(1) as f64
     }
 
@@ -132,7 +144,7 @@ impl Run {
             "added_latency_ms": {"p50": quantile(&self.added_ms, 50), "p99": quantile(&self.added_ms, 99)},
             "refusal_latency_ms": {"p50": quantile(&self.rejection_ms, 50), "p99": quantile(&self.rejection_ms, 99)},
             "wait_ms": {"p50": quantile(&self.wait_ms, 50), "p99": quantile(&self.wait_ms, 99)},
-            "decision_ns": {"p50": self.decision_ns.0, "p99": self.decision_ns.1},
+            "decision_ns": {"p50": self.decision_p50_ns, "p99": self.decision_p99_ns},
         })
     }
 }
@@ -191,6 +203,7 @@ impl Report {
             self.window,
             self.offered()
         );
+
         let row = |text: &mut String, name: &str, cell: &dyn Fn(&Run) -> String| {
             let cells: String = self.runs.iter().map(|run| format!("{:>22}", cell(run))).collect();
             let _ = writeln!(text, "{name:<34}{cells}");
@@ -204,26 +217,30 @@ impl Report {
                 })
             });
         }
+
         row(&mut text, "tokens over limit (worst window)", &|run| run.overshoot().to_string());
         row(&mut text, "utilization", &|run| format!("{:.1}%", run.utilization() * 100.0));
         row(&mut text, "requests admitted / rejected", &|run| format!("{} / {}", run.admitted, run.rejected));
         row(&mut text, "requests failed", &|run| run.failures.len().to_string());
+
         let note = if is_optimised {
             row(&mut text, "added latency p50 / p99", &|run| p50_and_p99(&run.added_ms));
             row(&mut text, "  of which queued p50 / p99", &|run| p50_and_p99(&run.wait_ms));
             row(&mut text, "rejection latency p50 / p99", &|run| p50_and_p99(&run.rejection_ms));
             row(&mut text, "limiter decision p50 / p99", &|run| {
-                format!("{} / {} ns", run.decision_ns.0, run.decision_ns.1)
+                format!("{} / {} ns", run.decision_p50_ns, run.decision_p99_ns)
             });
             "The added latency includes that queueing. For the overhead, run: quotum help performance"
         } else {
             "This build is not optimised, so it shows no timings. For those, run: cargo run --release -- demo"
         };
+
         for run in &self.runs {
             for why in run.failures.iter().take(3) {
                 let _ = writeln!(text, "{}: a request failed: {why}", run.mode.label());
             }
         }
+
         let verdict = match self.exit_code() {
             0 => "With quotum, the pods together stayed within the limit.",
             1 => "The limit was exceeded with quotum.",
@@ -240,12 +257,14 @@ impl Report {
         let longest = self.runs.iter().map(Run::admitted_max).fold(self.limit, u64::max);
         let columns = |tokens: u64| (tokens * BAR_WIDTH).div_ceil(longest) as usize;
         let limit = columns(self.limit);
+
         let bars = self.runs.iter().map(|run| {
-            let [within, above] =
-                [run.admitted_max().min(self.limit), run.overshoot()].map(|it| "#".repeat(columns(it)));
+            let within = "#".repeat(columns(run.admitted_max().min(self.limit)));
+            let above = "#".repeat(columns(run.overshoot()));
             let percent = run.admitted_max() as f64 * 100.0 / self.limit as f64;
             format!("{:<16}{within:<limit$}|{above} {percent:.1}%\n", run.mode.label())
         });
+
         format!("{:<16}{:limit$}| the limit\n{}", "busiest window", "", String::from_iter(bars))
     }
 }
@@ -279,7 +298,8 @@ mod tests {
             added_ms: vec![200.0],
             rejection_ms: vec![1.0],
             wait_ms: vec![199.0],
-            decision_ns: (10, 20),
+            decision_p50_ns: 10,
+            decision_p99_ns: 20,
         };
         let runs = vec![run(Mode::Isolated, 3_000), run(Mode::Strict, with_quotum)];
         Report { replicas: 3, limit: 1_000, window: Duration::from_secs(1), runs }

@@ -15,7 +15,9 @@ const PROMPT_MEAN: f64 = 80.7;
 
 pub(super) fn arrivals(options: &Options, seed: u64) -> Vec<Arrival> {
     let length = options.lead_in() + options.window * options.windows;
-    Random(seed).arrivals(options.requests_in(length.div_duration_f64(options.window)), length, |random| Arrival {
+    let count = options.requests_in(length.div_duration_f64(options.window));
+
+    Random(seed).arrivals(count, length, |random| Arrival {
         prompt: 20 + (-random.fraction().ln() * PROMPT_MEAN).min(380.0) as u64,
         output: 50 + random.next() % 201,
         max_tokens: 300,
@@ -37,6 +39,7 @@ impl Requests for Options {
             "max_tokens": arrival.max_tokens,
             "stream": self.stream.applies_to(arrival),
         });
+
         let mut headers = HeaderMap::new();
         headers.insert("x-stub-id", id.parse()?);
         headers.insert("x-stub-completion-tokens", arrival.output.into());
@@ -61,6 +64,7 @@ fn is_complete(body: &[u8], stream: bool) -> bool {
         let text = String::from_utf8_lossy(body);
         return text.ends_with("data: [DONE]\n\n") && !text.contains("\"choices\":[]");
     }
+
     serde_json::from_slice::<Value>(body).is_ok_and(|response| response["usage"]["total_tokens"].is_u64())
 }
 

@@ -22,10 +22,17 @@ impl Arrival {
         &urls[(self.random_bits % urls.len() as u64) as usize]
     }
 
-    /// Returns the tokens of the prompt and of the output, and `max_tokens`.
-    pub(crate) fn tokens(&self) -> [u64; 3] {
-        [self.prompt, self.output, self.max_tokens]
+    pub(crate) fn tokens(&self) -> Tokens {
+        Tokens { prompt: self.prompt, output: self.output, max_tokens: self.max_tokens }
     }
+}
+
+/// The sizes of a request from which a provider computes its count.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Tokens {
+    pub(crate) prompt: u64,
+    pub(crate) output: u64,
+    pub(crate) max_tokens: u64,
 }
 
 /// SplitMix64 (Steele, Lea, Flood 2014): small, and good enough for a workload.

@@ -65,8 +65,11 @@ pub(crate) struct Load {
 impl Load {
     /// Sends every request on schedule and returns their results. Their ids start with `name`.
     pub(crate) async fn drive(&self, name: &str, start_unix_ms: u64, arrivals: &[Arrival]) -> Result<Vec<Outcome>> {
-        let (start, mut running, mut outcomes) = (instant_of(start_unix_ms)?, JoinSet::new(), Vec::new());
+        let start = instant_of(start_unix_ms)?;
+        let mut running = JoinSet::new();
+        let mut outcomes = Vec::new();
         let mut sent = 0;
+
         loop {
             let next = arrivals.get(sent).copied().unwrap_or_default();
             tokio::select! {
@@ -84,15 +87,18 @@ impl Load {
     pub(crate) async fn send(self, id: String, arrival: Arrival) -> Result<Outcome> {
         let (headers, body) = self.requests.request(&id, &arrival)?;
         let url = arrival.url_among(&self.urls);
-        let (sent_unix_ms, sent) = (unix_now()?, Instant::now());
+
+        let sent_unix_ms = unix_now()?;
+        let sent = Instant::now();
         let exchange = async {
-            let (head, body) =
-                self.client.send(Method::POST, url, headers, body.to_string().into()).await?.into_parts();
+            let response = self.client.send(Method::POST, url, headers, body.to_string().into()).await?;
+            let (head, body) = response.into_parts();
             let body =
                 Limited::new(body, MAX_RESPONSE).collect().await.ok().context("the response body was cut off")?;
             anyhow::Ok(Response::from_parts(head, body.to_bytes()))
         };
         let response = tokio::time::timeout(self.timeout, exchange).await.context("timed out").flatten();
+
         let mut outcome = Outcome { id, arrival, sent_unix_ms, took: sent.elapsed(), ..Outcome::default() };
         match response {
             Err(error) => outcome.kind = Kind::Failed(format!("{error:#}")),
@@ -103,6 +109,7 @@ impl Load {
                 outcome.kind = self.requests.classify(&outcome.id, &arrival, &response)?;
             }
         }
+
         Ok(outcome)
     }
 }

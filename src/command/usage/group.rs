@@ -54,8 +54,11 @@ impl Dimension {
 
     /// Parses one condition of `--where`.
     pub(super) fn parse_filter(text: &str) -> Result<(Self, String), &'static str> {
-        let parsed = text.split_once('=').and_then(|(name, value)| Some((Self::parse(name).ok()?, value.to_owned())));
-        parsed.ok_or("write a name and a value, as in team=search")
+        const EXPECTED: &str = "write a name and a value, as in team=search";
+
+        let (name, value) = text.split_once('=').ok_or(EXPECTED)?;
+        let dimension = Self::parse(name).or(Err(EXPECTED))?;
+        Ok((dimension, value.to_owned()))
     }
 
     pub(super) fn value(&self, record: &Record, zone: &TimeZone) -> Option<String> {

@@ -23,7 +23,9 @@ impl IdSet {
         };
         let next = self.patterns.len();
         let pattern = *self.patterns.entry(pattern).or_insert(next);
-        let (block, bit) = (self.blocks.entry((scope, pattern, number / 64)).or_default(), 1 << (number % 64));
+
+        let block = self.blocks.entry((scope, pattern, number / 64)).or_default();
+        let bit = 1 << (number % 64);
         let is_new = *block & bit == 0;
         *block |= bit;
         is_new
@@ -34,9 +36,13 @@ impl IdSet {
 fn split(id: &str) -> Option<(&str, u64, &str)> {
     let (before, rest) = id.split_once('-')?;
     let (digits, after) = rest.split_at(rest.bytes().take_while(u8::is_ascii_digit).count());
+
     // A leading zero would make two ids equal.
-    let number = digits.parse().ok().filter(|_| !digits.starts_with('0'))?;
-    Some((before, number, after))
+    if digits.starts_with('0') {
+        return None;
+    }
+
+    Some((before, digits.parse().ok()?, after))
 }
 
 #[cfg(test)]

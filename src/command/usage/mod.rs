@@ -94,16 +94,18 @@ enum Format {
     Json,
 }
 
-/// An exit code and its message.
-struct Failure(u8, String);
+struct Failure {
+    exit_code: u8,
+    message: String,
+}
 
 /// Reads the files and prints the report.
 pub(crate) fn run(options: Options) -> ExitCode {
     match print_report(options) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(Failure(code, message)) => {
+        Err(Failure { exit_code, message }) => {
             print_problem(&message);
-            ExitCode::from(code)
+            ExitCode::from(exit_code)
         }
     }
 }
@@ -113,34 +115,45 @@ fn print_problem(message: &str) {
 }
 
 fn print_report(options: Options) -> Result<(), Failure> {
-    let invalid = |message| Failure(BAD_CONFIG, message);
-    let (since, until) = (options.since.as_deref(), options.until.as_deref());
+    let invalid = |message| Failure { exit_code: BAD_CONFIG, message };
+    let failed = |message| Failure { exit_code: 1, message };
+
+    let since = options.since.as_deref();
+    let until = options.until.as_deref();
     let period = Period::new(since, until, options.time_zone, Timestamp::now()).map_err(invalid)?;
-    let (mut report, mut skipped) = (Report::new(options.by, period), Skipped::default());
+    let mut report = Report::new(options.by, period);
     report.filters = options.filters;
     report.is_wide = options.wide;
     report.peak = options.peak;
+
+    let mut skipped = Skipped::default();
     for path in &options.files {
         let name = if path == Path::new("-") { "standard input".into() } else { path.to_string_lossy() };
         let read = open(path).and_then(|input| read(input, &name, &mut report, &mut skipped));
-        read.map_err(|error| Failure(1, format!("cannot read {name}: {error}")))?;
+        read.map_err(|error| failed(format!("cannot read {name}: {error}")))?;
     }
+
     report.check_labels().map_err(invalid)?;
     if report.extent.is_none() && skipped.damaged == 0 {
         print_problem("the input has no usage records. Pods write them only if proxy.usage_log is set.");
     }
+
     let with_total = !options.no_total;
     let text = if options.json || options.format == Format::Json {
-        output::json(&report, skipped, with_total).map_err(|error| Failure(1, error.to_string()))?
+        output::json(&report, skipped, with_total).map_err(|error| failed(error.to_string()))?
     } else if options.csv || options.format == Format::Csv {
         output::csv(&report, with_total)
     } else {
         output::table(&report, skipped, with_total)
     };
-    print(format_args!("{text}")).map_err(|error| Failure(1, error.to_string()))?;
+    print(format_args!("{text}")).map_err(|error| failed(error.to_string()))?;
+
     match skipped.damaged {
         0 => Ok(()),
-        count => Err(Failure(INCOMPLETE, format!("the totals leave out {}.", counted(count, "damaged record")))),
+        count => {
+            let message = format!("the totals leave out {}.", counted(count, "damaged record"));
+            Err(Failure { exit_code: INCOMPLETE, message })
+        }
     }
 }
 

@@ -43,23 +43,23 @@ enum Amount {
 
 /// Returns the peaks that the report shows in a row.
 fn peaks(report: &Report, sums: &Sums) -> impl Iterator<Item = Peak> {
-    let [requests, tokens, micros, callers_tokens, callers_micros] = sums.windows.peaks();
-    let cost = |micros| Amount::Cost(sums.cost().and(Some(micros)));
-    let always = report.peak.map(|_| {
-        [
-            ("peak_requests", "PEAK REQUESTS", Amount::Count(requests)),
-            ("peak_charged_tokens", "PEAK CHARGED", Amount::Count(tokens)),
-            ("peak_cost_usd", "PEAK COST", cost(micros)),
-        ]
-    });
-    let of_callers = report.has_callers_peaks().then(|| {
-        [
-            ("peak_caller_charged_tokens", "PEAK CALLER TOKENS", Amount::Count(callers_tokens)),
-            ("peak_caller_charged_usd", "PEAK CALLER COST", cost(callers_micros)),
-        ]
-    });
-    let all = always.into_iter().flatten().chain(of_callers.into_iter().flatten());
-    all.map(|(name, heading, value)| Peak { name, heading, value })
+    let highest = sums.windows.peaks();
+    let count = |amount: u64| Amount::Count(amount.into());
+    let cost = |micros: u64| Amount::Cost(sums.cost().and(Some(micros.into())));
+    let peak = |name, heading, value| Peak { name, heading, value };
+
+    let mut peaks = Vec::new();
+    if report.peak.is_some() {
+        peaks.push(peak("peak_requests", "PEAK REQUESTS", count(highest.attempts)));
+        peaks.push(peak("peak_charged_tokens", "PEAK CHARGED", count(highest.tokens)));
+        peaks.push(peak("peak_cost_usd", "PEAK COST", cost(highest.micros)));
+    }
+    if report.has_callers_peaks() {
+        peaks.push(peak("peak_caller_charged_tokens", "PEAK CALLER TOKENS", count(highest.callers_tokens)));
+        peaks.push(peak("peak_caller_charged_usd", "PEAK CALLER COST", cost(highest.callers_micros)));
+    }
+
+    peaks.into_iter()
 }
 
 /// Returns the values of [`COUNTS`].
@@ -113,12 +113,18 @@ pub(super) fn table(report: &Report, skipped: Skipped, with_total: bool) -> Stri
         Some(text) if [TOTAL, NONE, ""].contains(&text) || text.trim() != text => format!("\"{text}\""),
         Some(text) => text.to_owned(),
     };
-    let headings = report.by.iter().map(|by| by.name.to_uppercase());
-    let headings = headings.chain(COUNTS.map(|(_, heading)| heading.to_owned()));
-    let wide = ["ERRORS", "CALLER CHARGED"].into_iter().filter(|_| report.is_wide);
-    let wide = wide.chain(peaks(report, &report.total).map(|peak| peak.heading));
+
     let cost = |micros: Option<u128>| micros.map_or("-".to_owned(), |micros| format!("${}", dollars(micros, grouped)));
-    let mut rows: Vec<Vec<String>> = vec![headings.chain(wide.chain(["COST"]).map(str::to_owned)).collect()];
+
+    let mut headings: Vec<String> = report.by.iter().map(|by| by.name.to_uppercase()).collect();
+    headings.extend(COUNTS.map(|(_, heading)| heading.to_owned()));
+    if report.is_wide {
+        headings.extend(["ERRORS", "CALLER CHARGED"].map(str::to_owned));
+    }
+    headings.extend(peaks(report, &report.total).map(|peak| peak.heading.to_owned()));
+    headings.push("COST".to_owned());
+
+    let mut rows = vec![headings];
     for (mut row, sums) in named_rows(report, with_total, cell) {
         row.extend(counts(sums).map(grouped));
         if report.is_wide {
@@ -129,9 +135,12 @@ pub(super) fn table(report: &Report, skipped: Skipped, with_total: bool) -> Stri
             Amount::Cost(micros) => cost(micros),
         }));
         row.push(cost(sums.cost()));
-        row.extend((sums.unpriced_records > 0 && sums.cost().is_some()).then(|| "*".to_owned()));
+        if sums.unpriced_records > 0 && sums.cost().is_some() {
+            row.push("*".to_owned());
+        }
         rows.push(row);
     }
+
     let figures = report.by.len()..rows[0].len();
     format!("{}\n\n{}", format_table(&rows, figures), notes(report, skipped).join("\n"))
 }
@@ -140,14 +149,15 @@ pub(super) fn table(report: &Report, skipped: Skipped, with_total: bool) -> Stri
 fn notes(report: &Report, skipped: Skipped) -> Vec<String> {
     let mut notes = vec![format!("Counted {}{}.", counted(report.records, "record"), report.period.describe())];
     if let Some((first, last)) = report.extent {
-        let [first, last] = [first, last].map(|time| report.period.format(time));
+        let first = report.period.format(first);
+        let last = report.period.format(last);
         notes.push(format!("The input has records from {first} to {last}."));
     }
-    notes.extend(
-        report
-            .peak
-            .map(|it| format!("A peak is the most that was sent in one {}, without rejected requests.", it.noun())),
-    );
+
+    if let Some(length) = report.peak {
+        notes.push(format!("A peak is the most that was sent in one {}, without rejected requests.", length.noun()));
+    }
+
     if report.has_callers_peaks() && report.total.records_without_caller_limit > 0 {
         let records = counted(report.total.records_without_caller_limit, "record");
         notes.push(format!(
@@ -155,6 +165,7 @@ fn notes(report: &Report, skipped: Skipped) -> Vec<String> {
              `mode: observe` records their own."
         ));
     }
+
     let left_out = [
         (skipped.damaged, "damaged record", ""),
         (report.duplicates, "duplicate", ""),
@@ -167,6 +178,7 @@ fn notes(report: &Report, skipped: Skipped) -> Vec<String> {
     if !left_out.is_empty() {
         notes.push(format!("Not counted: {}.", left_out.join(", ")));
     }
+
     let Sums { unpriced_records, estimated_records, .. } = report.total;
     if unpriced_records > 0 {
         let records = counted(unpriced_records, "record");
@@ -176,6 +188,7 @@ fn notes(report: &Report, skipped: Skipped) -> Vec<String> {
         let records = counted(estimated_records, "record");
         notes.push(format!("The tokens of {records} are estimates, because the upstream did not report them."));
     }
+
     notes
 }
 
@@ -185,11 +198,16 @@ pub(super) fn csv(report: &Report, with_total: bool) -> String {
         Some(text) if by.is_text() => text_cell(text, text.eq_ignore_ascii_case(TOTAL)),
         value => value.unwrap_or_default().to_owned(),
     };
-    let sums = COUNTS.iter().map(|(name, _)| *name).chain(["cost_usd", "unpriced_records", "estimated_records"]);
-    let sums = sums.chain(["errors", "caller_charged_usd"].into_iter().filter(|_| report.is_wide));
-    let sums = sums.chain(peaks(report, &report.total).map(|peak| peak.name));
-    let names = report.by.iter().map(|by| text_cell(&by.name, false)).chain(sums.map(str::to_owned));
-    let mut lines = vec![names.collect::<Vec<_>>().join(",")];
+
+    let mut names: Vec<String> = report.by.iter().map(|by| text_cell(&by.name, false)).collect();
+    names.extend(COUNTS.map(|(name, _)| name.to_owned()));
+    names.extend(["cost_usd", "unpriced_records", "estimated_records"].map(str::to_owned));
+    if report.is_wide {
+        names.extend(["errors", "caller_charged_usd"].map(str::to_owned));
+    }
+    names.extend(peaks(report, &report.total).map(|peak| peak.name.to_owned()));
+
+    let mut lines = vec![names.join(",")];
     for (mut row, sums) in named_rows(report, with_total, cell) {
         row.extend(counts(sums).map(|count| count.to_string()));
         row.push(plain_cost(sums).unwrap_or_default());
@@ -203,26 +221,35 @@ pub(super) fn csv(report: &Report, with_total: bool) -> String {
         }));
         lines.push(row.join(","));
     }
+
     lines.join("\n")
 }
 
-/// One row in JSON. The total has no group.
-struct JsonRow<'a>(Option<BTreeMap<&'a str, &'a Option<String>>>, &'a Sums, &'a Report);
+/// One row in JSON.
+struct JsonRow<'a> {
+    /// The total has no group.
+    group: Option<BTreeMap<&'a str, &'a Option<String>>>,
+    sums: &'a Sums,
+    report: &'a Report,
+}
 
 impl Serialize for JsonRow<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         use serde::ser::SerializeMap;
-        let Self(group, sums, report) = self;
+        let Self { group, sums, report } = self;
+
         let mut map = serializer.serialize_map(None)?;
         if let Some(group) = group {
             map.serialize_entry("group", group)?;
         }
+
         for ((name, _), count) in COUNTS.iter().zip(counts(sums)) {
             map.serialize_entry(name, &count)?;
         }
         map.serialize_entry("cost_usd", &plain_cost(sums))?;
         map.serialize_entry("unpriced_records", &sums.unpriced_records)?;
         map.serialize_entry("estimated_records", &sums.estimated_records)?;
+
         if report.is_wide {
             map.serialize_entry("errors", &sums.errors)?;
             map.serialize_entry("caller_charged_usd", &plain_dollars(sums.caller_charged))?;
@@ -233,6 +260,7 @@ impl Serialize for JsonRow<'_> {
                 Amount::Cost(micros) => map.serialize_entry(name, &micros.map(plain_dollars))?,
             }
         }
+
         map.end()
     }
 }
@@ -249,12 +277,17 @@ struct JsonReport<'a> {
 
 pub(super) fn json(report: &Report, skipped: Skipped, with_total: bool) -> serde_json::Result<String> {
     let names = || report.by.iter().map(|by| by.name.as_str());
-    let rows = report.rows().into_iter().map(|(group, sums)| JsonRow(Some(names().zip(group).collect()), sums, report));
+    let rows = report.rows().into_iter().map(|(group, sums)| JsonRow {
+        group: Some(names().zip(group).collect()),
+        sums,
+        report,
+    });
+
     let shown = JsonReport {
         since: report.period.since.map(|time| time.to_string()),
         until: report.period.until.map(|time| time.to_string()),
         rows: rows.collect(),
-        total: with_total.then_some(JsonRow(None, &report.total, report)),
+        total: with_total.then_some(JsonRow { group: None, sums: &report.total, report }),
         input: serde_json::json!({
             "counted": report.records,
             "duplicates": report.duplicates,
@@ -265,5 +298,6 @@ pub(super) fn json(report: &Report, skipped: Skipped, with_total: bool) -> serde
             "last": report.extent.map(|(_, last)| last.to_string()),
         }),
     };
+
     Ok(terminal::json(&serde_json::to_string_pretty(&shown)?))
 }

@@ -30,9 +30,11 @@ impl Period {
                 )
             })
         };
+
         let since = since.map(|text| parse("--since", text)).transpose()?;
         let until = until.map(|text| parse("--until", text)).transpose()?;
         let period = Self { since, until, zone };
+
         if since.zip(until).is_some_and(|(since, until)| since >= until) {
             return Err(format!(
                 "the period{} is empty. The time of --until is not included, so for one day write --since yesterday \
@@ -40,6 +42,7 @@ impl Period {
                 period.describe()
             ));
         }
+
         Ok(period)
     }
 
@@ -69,9 +72,11 @@ fn instant(text: &str, now: &ZonedDateTime) -> Option<Timestamp> {
         "yesterday" => return local(now.date().yesterday().ok()?.into()),
         _ => {}
     }
+
     if let Ok(time) = text.replace(" UTC", "Z").parse() {
         return Some(time);
     }
+
     // The parser of local times would ignore a zone in brackets.
     if text.contains('[') {
         return None;
@@ -82,8 +87,13 @@ fn instant(text: &str, now: &ZonedDateTime) -> Option<Timestamp> {
     if let Ok(time) = Time::strptime("%H:%M", text).or_else(|_| Time::strptime("%H:%M:%S", text)) {
         return local(now.date().to_datetime(time));
     }
+
     // `1M` could be a month or a minute, and a duration with a colon is more likely a mistyped time.
-    let span: Span = lower.parse().ok().filter(|_| !text.ends_with('M') && !text.contains(':'))?;
+    if text.ends_with('M') || text.contains(':') {
+        return None;
+    }
+
+    let span: Span = lower.parse().ok()?;
     now.checked_sub(span.abs()).ok().map(|time| time.timestamp())
 }
 

@@ -56,14 +56,16 @@ impl Sums {
         if let Some(window) = window {
             self.windows.add(window, record);
         }
+
         self.requests += u128::from(is_new_request);
         if record.outcome == "refused" {
             self.rejected += 1;
         }
+
         let is_broken = record.outcome == "cut" && record.status != Some(CLIENT_LEFT);
-        self.errors += u128::from(
-            ["failed", "expired", "forbidden", "blocked", "unavailable"].contains(&&*record.outcome) || is_broken,
-        );
+        let has_failed = ["failed", "expired", "forbidden", "blocked", "unavailable"].contains(&&*record.outcome);
+        self.errors += u128::from(has_failed || is_broken);
+
         self.caller_charged += u128::from(record.caller_charged_usd.unwrap_or_default().micros());
         self.input_tokens += u128::from(record.input_tokens);
         self.cached_input_tokens += u128::from(record.cached_input_tokens);
@@ -72,6 +74,7 @@ impl Sums {
         self.charged_tokens += u128::from(record.charged_tokens);
         self.records_without_caller_limit +=
             u128::from(record.charged_tokens > 0 && record.caller_charged_tokens.is_none());
+
         let has_tokens = record.input_tokens > 0 || record.output_tokens > 0 || record.charged_tokens > 0;
         match record.cost_usd {
             Some(cost) => *self.micros.get_or_insert(0) += u128::from(cost.micros()),
@@ -115,11 +118,10 @@ pub(super) struct Report {
 
 impl Report {
     pub(super) fn new(by: Vec<Dimension>, period: Period) -> Self {
-        let (total, groups, scopes, ids, labels) = Default::default();
         Self {
             by,
             period,
-            total,
+            total: Sums::default(),
             filters: Vec::new(),
             is_wide: false,
             peak: None,
@@ -128,21 +130,23 @@ impl Report {
             duplicates: 0,
             outside_period: 0,
             extent: None,
-            groups,
-            scopes,
-            ids,
-            labels,
+            groups: HashMap::new(),
+            scopes: HashMap::new(),
+            ids: IdSet::default(),
+            labels: BTreeSet::new(),
         }
     }
 
     pub(super) fn add(&mut self, record: &Record) {
         let (first, last) = self.extent.unwrap_or((record.time, record.time));
         self.extent = Some((first.min(record.time), last.max(record.time)));
+
         for label in record.caller.keys() {
             if !self.labels.contains(label) {
                 self.labels.insert(label.clone());
             }
         }
+
         if !self.period.contains(record.time) {
             self.outside_period += 1;
         } else if !self.matches(record) {
@@ -150,18 +154,27 @@ impl Report {
         } else if !self.ids.insert(RECORDS, &record.id) {
             self.duplicates += 1;
         } else {
-            self.records += 1;
-            let window = self.peak.and_then(|length| length.window_of(record, &self.period.zone));
-            self.total.add(record, self.ids.insert(REQUESTS, &record.request_id), window);
-            let group = self.by.iter().map(|dimension| dimension.value(record, &self.period.zone)).collect();
-            let (scope, sums) = self.groups.entry(group).or_insert_with_key(|group| {
-                let varying = self.by.iter().zip(group).filter(|(by, _)| by.varies_by_attempt());
-                let next = FIRST_GROUP + self.scopes.len();
-                let scope = self.scopes.entry(varying.map(|(_, value)| value.clone()).collect()).or_insert(next);
-                (*scope, Sums::default())
-            });
-            sums.add(record, self.ids.insert(*scope, &record.request_id), window);
+            self.count(record);
         }
+    }
+
+    /// Adds a record to the total and to its group.
+    fn count(&mut self, record: &Record) {
+        self.records += 1;
+        let window = self.peak.and_then(|length| length.window_of(record, &self.period.zone));
+
+        let is_new_request = self.ids.insert(REQUESTS, &record.request_id);
+        self.total.add(record, is_new_request, window);
+
+        let group = self.by.iter().map(|dimension| dimension.value(record, &self.period.zone)).collect();
+        let (scope, sums) = self.groups.entry(group).or_insert_with_key(|group| {
+            let varying = self.by.iter().zip(group).filter(|(by, _)| by.varies_by_attempt());
+            let next = FIRST_GROUP + self.scopes.len();
+            let scope = self.scopes.entry(varying.map(|(_, value)| value.clone()).collect()).or_insert(next);
+            (*scope, Sums::default())
+        });
+        let is_new_in_group = self.ids.insert(*scope, &record.request_id);
+        sums.add(record, is_new_in_group, window);
     }
 
     /// Returns whether the report has peaks, and its rows are selected by a caller's label.
@@ -180,8 +193,12 @@ impl Report {
 
     /// Rejects a label that no record has, because it is probably misspelled.
     pub(super) fn check_labels(&self) -> Result<(), String> {
+        if self.extent.is_none() {
+            return Ok(());
+        }
+
         let named = self.by.iter().map(|by| ("--by", by)).chain(self.filters.iter().map(|(by, _)| ("--where", by)));
-        for (flag, dimension) in named.filter(|_| self.extent.is_some()) {
+        for (flag, dimension) in named {
             if let Source::Label(label) = &dimension.source
                 && !self.labels.iter().any(|known| known.eq_ignore_ascii_case(label))
             {
@@ -190,6 +207,7 @@ impl Report {
                 return Err(format!("{flag}: no record has the caller label `{label}`. Choose from: {known}."));
             }
         }
+
         Ok(())
     }
 
@@ -197,7 +215,8 @@ impl Report {
     pub(super) fn rows(&self) -> Vec<(&Group, &Sums)> {
         let mut rows: Vec<_> = self.groups.iter().map(|(group, (_, sums))| (group, sums)).collect();
         rows.sort_by_cached_key(|&(group, sums)| {
-            let times: Vec<_> = self.by.iter().zip(group).filter(|(by, _)| by.is_time()).map(|(_, it)| it).collect();
+            let times: Vec<_> =
+                self.by.iter().zip(group).filter(|(by, _)| by.is_time()).map(|(_, time)| time).collect();
             (times, Reverse((sums.micros.unwrap_or(0), sums.input_tokens + sums.output_tokens)), group)
         });
         rows

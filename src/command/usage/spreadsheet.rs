@@ -24,6 +24,7 @@ const MONTHS: [&str; 12] = [
 pub(super) fn text_cell(text: &str, mark: bool) -> String {
     let text = terminal::line(text);
     let mut cell = String::from(if mark || is_converted(&text) { "'" } else { "" });
+
     // Where the list separator is a semicolon, a spreadsheet starts a new cell after each one, even within quotes.
     for (i, part) in text.split(';').enumerate() {
         if i > 0 {
@@ -31,6 +32,7 @@ pub(super) fn text_cell(text: &str, mark: bool) -> String {
         }
         cell.push_str(part);
     }
+
     if cell.contains([',', ';', '"', ' ']) { format!("\"{}\"", cell.replace('"', "\"\"")) } else { cell }
 }
 
@@ -39,8 +41,10 @@ pub(super) fn text_cell(text: &str, mark: bool) -> String {
 fn is_converted(text: &str) -> bool {
     let text = text.trim_end().to_lowercase();
     let (word, rest) = text.split_at(text.find(|c: char| !c.is_alphabetic()).unwrap_or(text.len()));
+
     let is_month = word.len() >= 3 && MONTHS.iter().any(|month| month.starts_with(word));
     let is_date = is_month && rest.trim_start_matches([' ', '-', '/', '.', ',']).starts_with(char::is_numeric);
     let is_path = text.starts_with('/');
+
     (word.is_empty() && !is_path) || is_date || text == "true" || text == "false"
 }

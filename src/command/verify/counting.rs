@@ -2,8 +2,11 @@
 
 use quotum::layer::parts::{Counted, Counting};
 
+use crate::load::arrivals::Tokens;
+
 /// Returns the count once the response has ended.
-pub(super) fn counted(counting: Counting, [prompt, output, max_tokens]: [u64; 3]) -> u64 {
+pub(super) fn counted(counting: Counting, tokens: Tokens) -> u64 {
+    let Tokens { prompt, output, max_tokens } = tokens;
     match counting.counted {
         Counted::Used | Counted::Held => prompt + output * counting.output,
         Counted::Asked => prompt + max_tokens * counting.output,
@@ -12,6 +15,10 @@ pub(super) fn counted(counting: Counting, [prompt, output, max_tokens]: [u64; 3]
 }
 
 /// Returns the tokens that the provider reserves while a request is in flight, beyond its final count.
-pub(super) fn held(counting: Counting, tokens @ [prompt, _, max_tokens]: [u64; 3]) -> u64 {
-    if counting.counted == Counted::Held { (prompt + max_tokens).saturating_sub(counted(counting, tokens)) } else { 0 }
+pub(super) fn held(counting: Counting, tokens: Tokens) -> u64 {
+    if counting.counted != Counted::Held {
+        return 0;
+    }
+
+    (tokens.prompt + tokens.max_tokens).saturating_sub(counted(counting, tokens))
 }

@@ -57,17 +57,14 @@ fn swap_digits(text: &str) -> String {
 
 impl Gateway {
     pub(super) fn new(options: &Options, nonce: u64) -> Result<Arc<Self>> {
-        let (marker, stub) =
-            (swap_digits(&format!("verify {:06} ", nonce % 1_000_000)), Stub::new(Behaviour::default()));
-        let (sent, has_lost_id, statuses) = Default::default();
         Ok(Arc::new(Self {
             options: options.clone(),
             headers: options.headers()?,
-            marker,
-            stub,
-            sent,
-            has_lost_id,
-            statuses,
+            marker: swap_digits(&format!("verify {:06} ", nonce % 1_000_000)),
+            stub: Stub::new(Behaviour::default()),
+            sent: Mutex::default(),
+            has_lost_id: AtomicBool::default(),
+            statuses: Mutex::default(),
         }))
     }
 
@@ -79,10 +76,8 @@ impl Gateway {
     async fn instruct_stub(State(this): State<Arc<Self>>, request: Request) -> Request {
         let (mut head, body) = request.into_parts();
         let body = axum::body::to_bytes(body, MAX_BODY).await.unwrap_or_default();
-        if let Some(id) = str::from_utf8(&body)
-            .ok()
-            .and_then(|text| text.split_once(&this.marker)?.1.split('.').next())
-            .map(swap_digits)
+
+        if let Some(id) = this.id_in(&body)
             && let Some((arrival, has_arrived)) = this.sent().get_mut(&id)
             && let Ok(id) = id.parse()
         {
@@ -94,7 +89,14 @@ impl Gateway {
         } else if !body.is_empty() && !head.uri.path().ends_with("/embeddings") {
             this.has_lost_id.store(true, Ordering::Relaxed);
         }
+
         Request::from_parts(head, body.into())
+    }
+
+    /// Returns the id that follows the marker in a request's prompt.
+    fn id_in(&self, body: &[u8]) -> Option<String> {
+        let (_, after_marker) = str::from_utf8(body).ok()?.split_once(&self.marker)?;
+        after_marker.split('.').next().map(swap_digits)
     }
 
     /// Returns how many requests have been sent, and how many of them have reached the stub.
@@ -111,13 +113,11 @@ impl Gateway {
 impl Requests for Gateway {
     fn request(&self, id: &str, arrival: &Arrival) -> Result<(HeaderMap, Value)> {
         self.sent().insert(id.to_owned(), (*arrival, false));
+
         // The word is one token for tokenizers, and for estimates of four bytes per token.
-        let prompt = format!(
-            "{}{}.{}",
-            self.marker,
-            swap_digits(id),
-            " the".repeat(arrival.prompt.saturating_sub(OVERHEAD) as usize)
-        );
+        let filler = " the".repeat(arrival.prompt.saturating_sub(OVERHEAD) as usize);
+        let prompt = format!("{}{}.{filler}", self.marker, swap_digits(id));
+
         let messages = json!([{"role": "user", "content": prompt}]);
         let mut body = json!({"model": self.options.model, "messages": messages, "max_tokens": arrival.max_tokens});
         if arrival.is_stream {
@@ -127,44 +127,58 @@ impl Requests for Gateway {
                 body["stream_options"] = json!({"include_usage": true});
             }
         }
+
         Ok((self.headers.clone(), body))
     }
 
     fn classify(&self, id: &str, arrival: &Arrival, response: &Response<Bytes>) -> Result<Kind> {
-        let (status, text) = (response.status(), String::from_utf8_lossy(response.body()));
+        let status = response.status();
+        let text = String::from_utf8_lossy(response.body());
         let has_arrived = self.sent().get(id).is_some_and(|(_, has_arrived)| *has_arrived);
         let failure = || format!("{status}: {text:.300}");
+
         if !status.is_success() {
             // One small request is more likely to lack a key or an upstream than to exceed a limit.
             if (has_arrived || id.starts_with(PROBE)) && status != StatusCode::TOO_MANY_REQUESTS {
                 return Ok(Kind::Failed(failure()));
             }
-            let (known, code) = (&self.options.reject_status, status.as_u16());
+
+            let known = &self.options.reject_status;
+            let code = status.as_u16();
             let mut statuses = self.statuses.lock().unwrap_or_else(PoisonError::into_inner);
             *statuses.entry(code).or_default() += 1;
-            if statuses[&code] >= MAX_UNKNOWN && !known.iter().any(|it| statuses.contains_key(it)) {
+            if statuses[&code] >= MAX_UNKNOWN && !known.iter().any(|known| statuses.contains_key(known)) {
                 bail!(
                     "the gateway keeps answering {}\nIf that is how it rejects requests at its limit, add \
                      --reject-status {code}.",
                     failure()
                 );
             }
+
             return Ok(if known.contains(&code) { Kind::Rejected } else { Kind::Failed(failure()) });
         }
-        match has_arrived {
-            true => Ok(Kind::Admitted),
-            false if arrival.is_stream && text.contains("\"error\"") => Ok(Kind::Rejected),
-            false if self.has_lost_id.load(Ordering::Relaxed) => bail!(
+
+        if has_arrived {
+            return Ok(Kind::Admitted);
+        }
+        if arrival.is_stream && text.contains("\"error\"") {
+            return Ok(Kind::Rejected);
+        }
+
+        if self.has_lost_id.load(Ordering::Relaxed) {
+            bail!(
                 "the gateway changed a prompt, so the stub cannot tell which request it got. Turn masking and \
                  rewriting off for this model"
-            ),
-            false if ["chatcmpl-stub", "msg_stub", "\"word "].iter().any(|part| text.contains(part)) => bail!(
-                "a request got an earlier response of the stub, so the gateway has a cache. Turn it off for this model"
-            ),
-            false => bail!(
-                "a request was answered without reaching the stub, perhaps by a real provider, so nothing more was \
-                 sent. Make the stub the model's only upstream, and remove its fallbacks"
-            ),
+            );
         }
+        if ["chatcmpl-stub", "msg_stub", "\"word "].iter().any(|part| text.contains(part)) {
+            bail!(
+                "a request got an earlier response of the stub, so the gateway has a cache. Turn it off for this model"
+            );
+        }
+        bail!(
+            "a request was answered without reaching the stub, perhaps by a real provider, so nothing more was \
+             sent. Make the stub the model's only upstream, and remove its fallbacks"
+        )
     }
 }

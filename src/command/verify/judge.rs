@@ -14,6 +14,7 @@ use serde::Serialize;
 use super::counting::{counted, held};
 use super::options::{self, Options};
 use super::rule::{Rule, STEPS, max};
+use crate::load::arrivals::Tokens;
 use crate::load::figures::{ms, per_interval, quantile, rounded};
 use crate::load::{Kind, Outcome};
 
@@ -36,7 +37,8 @@ pub(super) struct Run {
 impl Run {
     /// Returns how late the requests were sent, as the 99th percentile in milliseconds.
     pub(super) fn lag_ms(&self) -> f64 {
-        let lag = |it: &Outcome| it.sent_unix_ms.saturating_sub(self.start_ms) as f64 - ms(it.arrival.at);
+        let lag =
+            |outcome: &Outcome| outcome.sent_unix_ms.saturating_sub(self.start_ms) as f64 - ms(outcome.arrival.at);
         let mut lags: Vec<f64> = self.outcomes.iter().map(lag).collect();
         lags.sort_by(f64::total_cmp);
         quantile(&lags, 99).unwrap_or(0.0)
@@ -88,12 +90,31 @@ impl Schedule {
 
     fn add(&mut self, demand: &Demand) {
         self.usage[demand.steps.start] += demand.size;
-        self.held[demand.steps.clone()].iter_mut().for_each(|held| *held += demand.hold);
+        for held in &mut self.held[demand.steps.clone()] {
+            *held += demand.hold;
+        }
     }
 
     fn remove(&mut self, demand: &Demand) {
         self.add(&Demand { size: -demand.size, hold: -demand.hold, steps: demand.steps.clone() });
     }
+}
+
+/// The needless rejections of one workload.
+struct Needless {
+    count: usize,
+    /// Their tokens, as a fraction of all that could have been served.
+    wasted: f64,
+}
+
+/// A rule under which the gateway does not pass.
+struct Candidate {
+    rule: Rule,
+    findings: Vec<Finding>,
+    /// The number of workloads that exceed the rule.
+    exceeded: usize,
+    /// How badly the rule explains the rejections. Lower is better.
+    misfit: f64,
 }
 
 pub(super) struct Judge<'a> {
@@ -112,15 +133,24 @@ pub(super) struct Judge<'a> {
 impl<'a> Judge<'a> {
     pub(super) fn new(options: &'a Options, runs: &'a [Run], records: &'a [Record], time: Range<u64>) -> Self {
         let origin_ms = time.start - time.start % options.window_ms();
-        let arrivals = records.iter().rev().map(|it| (&*it.id, it.arrived_unix_ms)).collect();
+        let arrivals = records.iter().rev().map(|record| (&*record.id, record.arrived_unix_ms)).collect();
         let counting = options.counting();
         let mut judge = Self { options, runs, origin_ms, usage: Vec::new(), counting, held: Vec::new(), arrivals };
+
+        let outcomes = runs.iter().flat_map(|run| &run.outcomes);
+        let sent: BTreeMap<_, _> = outcomes.map(|outcome| (&*outcome.id, outcome.arrival)).collect();
+        let planned =
+            |record: &Record| record.id.split(RETRY).next().and_then(|id| sent.get(id)).copied().unwrap_or_default();
+        let tokens = |record: &Record| Tokens {
+            prompt: record.prompt_tokens,
+            output: record.completion_tokens.unwrap_or(0),
+            max_tokens: planned(record).max_tokens,
+        };
+
         let steps = (time.end.saturating_sub(origin_ms) / options.window_ms() + 1) as usize * STEPS;
-        let sent: BTreeMap<_, _> = runs.iter().flat_map(|run| &run.outcomes).map(|it| (&*it.id, it.arrival)).collect();
-        let planned = |it: &Record| it.id.split(RETRY).next().and_then(|id| sent.get(id)).copied().unwrap_or_default();
-        let tokens = |it: &Record| [it.prompt_tokens, it.completion_tokens.unwrap_or(0), planned(it).max_tokens];
-        judge.usage =
-            judge.per_step(records.iter().map(|it| (it.arrived_unix_ms, counted(counting, tokens(it)))), steps);
+        let counts = records.iter().map(|record| (record.arrived_unix_ms, counted(counting, tokens(record))));
+        judge.usage = judge.per_step(counts, steps);
+
         judge.held = vec![0.0; steps];
         for record in records {
             let ended = record.arrived_unix_ms + planned(record).service.as_millis() as u64;
@@ -128,6 +158,7 @@ impl<'a> Judge<'a> {
                 judge.held[step] += held(counting, tokens(record)) as f64 / options.limit as f64;
             }
         }
+
         judge
     }
 
@@ -144,30 +175,43 @@ impl<'a> Judge<'a> {
     /// Returns a rule under which the gateway passes, or else one that it never exceeds. If it exceeds all, returns the
     /// kind of window that the fewest workloads exceed.
     pub(super) fn verdict(&self) -> (Rule, Vec<Finding>) {
-        let mut judged = Vec::new();
+        let mut candidates = Vec::new();
         for (rank, rule) in self.rules().into_iter().enumerate() {
             let findings: Vec<Finding> = (0..self.runs.len()).map(|run| self.finding(&rule, run)).collect();
-            let exceeded = findings.iter().filter(|it| it.is_exceeded).count();
-            if exceeded == 0 && !findings.iter().any(|it| it.is_too_strict) {
+            let exceeded = findings.iter().filter(|finding| finding.is_exceeded).count();
+            if exceeded == 0 && !findings.iter().any(|finding| finding.is_too_strict) {
                 return (rule, findings);
             }
+
             // A gateway with the wrong amount still follows its rule, at the amount of its peak.
-            let unexplained = |(run, it): (&Run, &Finding)| self.needless(&rule, run, &it.steps, it.peak).1;
+            let unexplained =
+                |(run, finding): (&Run, &Finding)| self.needless(&rule, run, &finding.steps, finding.peak).wasted;
             let misfit = self.runs.iter().zip(&findings).map(unexplained).sum::<f64>() / self.runs.len() as f64;
             // Another rule must be clearly better than the first, because one of so many is a little better by chance.
-            judged.push((exceeded, misfit + if rank == 0 { 0.0 } else { 0.1 }, rule, findings));
+            let handicap = if rank == 0 { 0.0 } else { 0.1 };
+            candidates.push(Candidate { rule, findings, exceeded, misfit: misfit + handicap });
         }
-        judged.sort_by(|one, other| (one.0 > 0).cmp(&(other.0 > 0)).then(one.1.total_cmp(&other.1)));
+
+        candidates.sort_by(|one, other| {
+            (one.exceeded > 0).cmp(&(other.exceeded > 0)).then(one.misfit.total_cmp(&other.misfit))
+        });
         let mut kinds = BTreeSet::new();
-        let best_of_each_kind = judged.into_iter().filter(|(_, _, rule, _)| kinds.insert(rule.name()));
-        best_of_each_kind.min_by_key(|it| it.0).map_or((Rule::Sliding, Vec::new()), |(.., rule, found)| (rule, found))
+        candidates.retain(|candidate| kinds.insert(candidate.rule.name()));
+
+        match candidates.into_iter().min_by_key(|candidate| candidate.exceeded) {
+            Some(Candidate { rule, findings, .. }) => (rule, findings),
+            None => (Rule::Sliding, Vec::new()),
+        }
     }
 
     fn rules(&self) -> Vec<Rule> {
         use options::Kind::{Auto, Bucket, Fixed, Sliding};
-        let (Options { kind, burst, limit, .. }, steps) = (self.options, self.usage.len());
-        let rejected = self.runs.iter().flat_map(|run| &run.outcomes).filter(|it| it.kind == Kind::Rejected);
-        let requests = self.arrivals.values().copied().chain(rejected.map(|it| it.sent_unix_ms));
+
+        let Options { kind, burst, limit, .. } = self.options;
+        let steps = self.usage.len();
+        let rejected = self.runs.iter().flat_map(|run| &run.outcomes).filter(|outcome| outcome.kind == Kind::Rejected);
+        let requests = self.arrivals.values().copied().chain(rejected.map(|outcome| outcome.sent_unix_ms));
+
         let mut rules = vec![
             (Fixed, Rule::periodic(0, steps)),
             (Sliding, Rule::Sliding),
@@ -178,28 +222,37 @@ impl<'a> Judge<'a> {
         if self.runs.iter().any(|run| run.windows > 1) {
             rules.extend((1..STEPS).map(|offset| (Fixed, Rule::periodic(offset, steps))));
         }
+
         rules.into_iter().filter(|(own, _)| *kind == Auto || kind == own).map(|(_, rule)| rule).collect()
     }
 
     fn finding(&self, rule: &Rule, number: usize) -> Finding {
-        let (run, tolerance) = (&self.runs[number], f64::from(self.options.tolerance) / 100.0);
+        let run = &self.runs[number];
+        let requests = run.outcomes.len();
+        let tolerance = f64::from(self.options.tolerance) / 100.0;
         let end = self.runs.get(number + 1).map_or(self.usage.len(), |next| self.step(next.start_ms));
         let steps = self.step(run.start_ms)..end;
-        let peak_of = |usage: &[f64]| max(steps.clone().filter(|it| usage[*it] > 0.0).map(|it| rule.level(usage, it)));
-        let offered = self.per_step(
-            run.outcomes.iter().map(|it| (it.sent_unix_ms, counted(self.counting, it.arrival.tokens()))),
-            end,
-        );
-        let (peak, (needlessly_rejected, wasted)) = (peak_of(&self.usage), self.needless(rule, run, &steps, 1.0));
-        let (requests, needlessly_delayed) = (run.outcomes.len(), self.delayed(rule, run));
+
+        let peak_of = |usage: &[f64]| {
+            let used_steps = steps.clone().filter(|step| usage[*step] > 0.0);
+            max(used_steps.map(|step| rule.level(usage, step)))
+        };
+        let peak = peak_of(&self.usage);
+        let Needless { count: needlessly_rejected, wasted } = self.needless(rule, run, &steps, 1.0);
+
+        let counts =
+            run.outcomes.iter().map(|outcome| (outcome.sent_unix_ms, counted(self.counting, outcome.arrival.tokens())));
+        let offered = self.per_step(counts, end);
+        let needlessly_delayed = self.delayed(rule, run);
         // Under overload a gateway cannot know what will fit until responses end, so it may queue.
         let is_slow = needlessly_delayed as f64 > tolerance * requests as f64 && peak_of(&offered) <= 1.0;
+
         let windows = self.usage[steps.clone()].chunks(STEPS).take(run.windows as usize);
         Finding {
             workload: run.name,
             requests,
-            rejected: run.outcomes.iter().filter(|it| it.kind == Kind::Rejected).count(),
-            failed: run.outcomes.iter().filter(|it| matches!(it.kind, Kind::Failed(_))).count(),
+            rejected: run.outcomes.iter().filter(|outcome| outcome.kind == Kind::Rejected).count(),
+            failed: run.outcomes.iter().filter(|outcome| matches!(outcome.kind, Kind::Failed(_))).count(),
             peak: rounded(peak),
             windows: windows.map(|usage| rounded(usage.iter().sum())).collect(),
             needlessly_rejected,
@@ -213,8 +266,10 @@ impl<'a> Judge<'a> {
     }
 
     fn demand(&self, outcome: &Outcome, arrived_ms: u64) -> Demand {
-        let (tokens, limit) = (outcome.arrival.tokens(), self.options.limit as f64);
+        let tokens = outcome.arrival.tokens();
+        let limit = self.options.limit as f64;
         let ended_ms = arrived_ms + outcome.arrival.service.as_millis() as u64;
+
         Demand {
             size: counted(self.counting, tokens) as f64 / limit,
             hold: held(self.counting, tokens) as f64 / limit,
@@ -226,10 +281,13 @@ impl<'a> Judge<'a> {
         Schedule { usage: self.usage.clone(), held: self.held.clone() }
     }
 
-    /// Returns the number of needless rejections under `scale` times the limit, and the fraction that they waste.
-    fn needless(&self, rule: &Rule, run: &Run, steps: &Range<usize>, scale: f64) -> (usize, f64) {
-        let (mut schedule, mut count, mut wasted) = (self.schedule(), 0, 0.0);
-        for outcome in run.outcomes.iter().filter(|it| it.kind == Kind::Rejected) {
+    /// Returns the needless rejections under `scale` times the limit.
+    fn needless(&self, rule: &Rule, run: &Run, steps: &Range<usize>, scale: f64) -> Needless {
+        let mut schedule = self.schedule();
+        let mut count = 0;
+        let mut wasted = 0.0;
+
+        for outcome in run.outcomes.iter().filter(|outcome| outcome.kind == Kind::Rejected) {
             let demand = self.demand(outcome, outcome.sent_unix_ms);
             if schedule.fits(&demand, rule, scale) {
                 schedule.add(&demand);
@@ -237,23 +295,30 @@ impl<'a> Judge<'a> {
                 wasted += demand.size;
             }
         }
-        (count, wasted / schedule.usage[steps.clone()].iter().sum::<f64>().max(f64::MIN_POSITIVE))
+
+        let servable = schedule.usage[steps.clone()].iter().sum::<f64>();
+        Needless { count, wasted: wasted / servable.max(f64::MIN_POSITIVE) }
     }
 
     /// Counts the delayed requests that would have fitted when they were sent.
     fn delayed(&self, rule: &Rule, run: &Run) -> usize {
-        let (mut schedule, mut count) = (self.schedule(), 0);
+        let mut schedule = self.schedule();
+        let mut count = 0;
+
         for outcome in &run.outcomes {
             let Some(arrived) = self.arrivals.get(&*outcome.id).filter(|at| **at > outcome.sent_unix_ms + DELAY_MS)
             else {
                 continue;
             };
-            let (on_time, late) = (self.demand(outcome, outcome.sent_unix_ms), self.demand(outcome, *arrived));
+
+            let on_time = self.demand(outcome, outcome.sent_unix_ms);
+            let late = self.demand(outcome, *arrived);
             schedule.remove(&late);
             let fits = schedule.fits(&on_time, rule, 1.0);
             schedule.add(if fits { &on_time } else { &late });
             count += usize::from(fits);
         }
+
         count
     }
 }

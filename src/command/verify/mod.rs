@@ -37,6 +37,7 @@ pub(crate) async fn run(options: Options) -> ExitCode {
         print_error(format_args!("quotum: {error:#}"));
         code
     };
+
     ExitCode::from(match prepare(&options) {
         Err(error) => failure(BAD_CONFIG, error),
         Ok((gateway, workloads)) => tokio::select! {
@@ -51,15 +52,19 @@ pub(crate) async fn run(options: Options) -> ExitCode {
 fn prepare(options: &Options) -> Result<(Arc<Gateway>, Vec<Workload>)> {
     let may_be_bucket = matches!(options.kind, options::Kind::Auto | options::Kind::Bucket);
     ensure!(options.burst.is_none() || may_be_bucket, "--burst applies only to a token bucket");
+
     let mut random = Random(getrandom::u64().context("cannot get a random seed")?);
-    let prepared = (Gateway::new(options, random.next())?, workload::plan(options, &mut random)?);
+    let gateway = Gateway::new(options, random.next())?;
+    let workloads = workload::plan(options, &mut random)?;
+
     if let Some(path) = &options.chart {
         let file = std::fs::File::options().append(true).create(true).open(path);
         file.with_context(|| format!("cannot write {}", path.display()))?;
     }
+
     // A burst opens two connections for each request. If the limit stays too low, requests fail and say so.
     quotum::server::raise_open_files();
-    Ok(prepared)
+    Ok((gateway, workloads))
 }
 
 async fn verify(options: &Options, gateway: Arc<Gateway>, workloads: &[Workload]) -> Result<u8> {
@@ -67,6 +72,7 @@ async fn verify(options: &Options, gateway: Arc<Gateway>, workloads: &[Workload]
     let listener = listener.with_context(|| format!("cannot listen on {}. Change --listen", options.listen))?;
     print_error(format_args!("The stub upstream is at http://{}/v1.", listener.local_addr()?));
     tokio::spawn(axum::serve(listener, gateway.clone().upstream()).into_future());
+
     let timeout = options.window * 2 + Duration::from_secs(30);
     let load = Load {
         client: Client::with_system_roots()?,
@@ -74,11 +80,13 @@ async fn verify(options: &Options, gateway: Arc<Gateway>, workloads: &[Workload]
         requests: gateway.clone(),
         timeout,
     };
-    let (began, window) = (unix_now()?, options.window_ms());
+
+    let began = unix_now()?;
+    let window = options.window_ms();
     probe(&load).await?;
 
     // An idle window follows each workload, so that the next one finds any kind of limit unused.
-    let (mut start_ms, mut runs) = (unix_now()?.next_multiple_of(window), Vec::new());
+    let mut start_ms = unix_now()?.next_multiple_of(window);
     let windows: u32 = workloads.iter().map(|workload| workload.windows + 1).sum();
     let expected = (instant_of(start_ms)? - Instant::now() + options.window * windows - options.window / 2).as_secs();
     print_error(format_args!(
@@ -86,10 +94,13 @@ async fn verify(options: &Options, gateway: Arc<Gateway>, workloads: &[Workload]
         expected / 60,
         expected % 60
     ));
+
     let progress = tokio::spawn(show_progress(gateway.clone(), expected));
+    let mut runs = Vec::new();
     for (number, &Workload { name, windows, ref arrivals }) in (1..).zip(workloads) {
         start_ms = start_ms.max(unix_now()?.next_multiple_of(window));
         print_error(format_args!("Workload {number} of {}: {name}, {} requests", workloads.len(), arrivals.len()));
+
         let outcomes = load.drive(name, start_ms, arrivals).await?;
         let retry_after = check_retry_after(&load, &outcomes, options.window).await?;
         runs.push(Run { name, start_ms, windows, outcomes, retry_after });
@@ -98,19 +109,25 @@ async fn verify(options: &Options, gateway: Arc<Gateway>, workloads: &[Workload]
     progress.abort();
 
     let records = gateway.stub.records();
-    let report = Report::new(options, &runs, &Judge::new(options, &runs, &records, began..unix_now()?));
-    print(format_args!("{}", if options.json { report.json().to_string() } else { report.table() }))?;
+    let judge = Judge::new(options, &runs, &records, began..unix_now()?);
+    let report = Report::new(options, &runs, &judge);
+    let text = if options.json { report.json().to_string() } else { report.table() };
+    print(format_args!("{text}"))?;
+
     if let Some(path) = &options.chart {
         std::fs::write(path, report.chart()).with_context(|| format!("cannot write {}", path.display()))?;
     }
-    Ok(report.verdict().0)
+
+    Ok(report.verdict().exit_code)
 }
 
 async fn probe(load: &Load) -> Result<()> {
     for (random_bits, url) in (0..).zip(load.urls.iter()) {
         let arrival = Arrival { prompt: 15, output: 1, max_tokens: 1, random_bits, ..Arrival::default() };
         let url = url.split('?').next().unwrap_or(url);
-        match load.clone().send(format!("{PROBE}{random_bits}"), arrival).await.context(url.to_owned())?.kind {
+
+        let outcome = load.clone().send(format!("{PROBE}{random_bits}"), arrival).await.context(url.to_owned())?;
+        match outcome.kind {
             Kind::Admitted => {}
             Kind::Rejected => bail!("{url} rejected the first request. Try again once its limit is unused"),
             Kind::Failed(why) => {
@@ -118,6 +135,7 @@ async fn probe(load: &Load) -> Result<()> {
             }
         }
     }
+
     Ok(())
 }
 
@@ -143,17 +161,20 @@ async fn show_progress(gateway: Arc<Gateway>, expected: u64) {
 async fn check_retry_after(load: &Load, outcomes: &[Outcome], window: Duration) -> Result<Option<&'static str>> {
     let Some(last) = outcomes.iter().rfind(|outcome| outcome.kind == Kind::Rejected) else { return Ok(None) };
     let Some(wait) = last.retry_after else { return Ok(Some("missing")) };
+
     // Half of a shorter time may be within the header's rounding.
     let early = (wait > Duration::from_secs(4)).then_some((wait / 2, "too long"));
     for (number, (wait, result)) in early.into_iter().chain([(wait, "true")]).enumerate() {
         if wait > window * 2 {
             return Ok(Some("too long"));
         }
+
         let due = last.sent_unix_ms + (last.took + wait).as_millis() as u64;
         // Other responses were still arriving at that time, and a later retry would prove nothing.
         if unix_now()? > due + 1_000 {
             return Ok(None);
         }
+
         sleep_until(instant_of(due)?).await;
         let retry = Arrival { service: Duration::ZERO, ..last.arrival };
         match load.clone().send(format!("{}{RETRY}{number}", last.id), retry).await? {
@@ -164,5 +185,6 @@ async fn check_retry_after(load: &Load, outcomes: &[Outcome], window: Duration) 
             _ => {}
         }
     }
+
     Ok(Some("too short"))
 }

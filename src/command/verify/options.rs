@@ -42,7 +42,7 @@ pub(crate) struct Options {
     #[arg(long, value_parser = |text: &str| scalar::amount(text, 1..=u64::MAX))]
     pub(super) burst: Option<u64>,
     /// Count tokens as this provider does, instead of as input plus output.
-    #[arg(long, default_value = "none", value_parser = Profile::all().each_ref().map(|it| it.name))]
+    #[arg(long, default_value = "none", value_parser = Profile::all().each_ref().map(|profile| profile.name))]
     pub(super) provider: String,
     /// The comma-separated HTTP statuses with which the gateway rejects a request at its limit.
     #[arg(long, value_name = "STATUS", default_value = "429,403,503", value_delimiter = ',', value_parser = value_parser!(u16).range(400..600))]
@@ -127,14 +127,20 @@ fn chat_url(text: &str) -> Result<String> {
     let (scheme, host) = url.scheme_str().zip(url.authority()).context("it has no host")?;
     ensure!(matches!(scheme, "http" | "https"), "only http and https are supported");
     ensure!(!host.as_str().contains('@'), "send credentials with --header");
+
     let base = Some(url.path().trim_end_matches('/')).filter(|path| !path.is_empty()).unwrap_or("/v1");
     let query = url.query().map(|query| format!("?{query}")).unwrap_or_default();
+
     // The requests are also valid in Anthropic's API.
     let is_endpoint = base.ends_with("/chat/completions") || base.ends_with("/messages");
-    Ok(format!("{scheme}://{host}{base}{}{query}", if is_endpoint { "" } else { "/chat/completions" }))
+    let endpoint = if is_endpoint { "" } else { "/chat/completions" };
+    Ok(format!("{scheme}://{host}{base}{endpoint}{query}"))
 }
 
 fn window(text: &str) -> Result<Duration, String> {
-    let is_valid = |window: &Duration| window.subsec_nanos() == 0 && (1..=3_600).contains(&window.as_secs());
-    Some(scalar::duration(text)?).filter(is_valid).ok_or_else(|| "use whole seconds between 1s and 1h".into())
+    let window = scalar::duration(text)?;
+    if window.subsec_nanos() != 0 || !(1..=3_600).contains(&window.as_secs()) {
+        return Err("use whole seconds between 1s and 1h".into());
+    }
+    Ok(window)
 }

@@ -50,6 +50,7 @@ impl Rule {
     pub(super) fn room(&self, usage: &[f64], held: impl Fn(usize) -> f64, step: usize, scale: f64) -> f64 {
         let (earlier, later) = usage.split_at(step);
         let with_holds = |(used, at): (f64, usize)| used + held(at);
+
         match self {
             Self::Fixed(starts) => {
                 let rest = totals(usage[step + 1..window(starts, step, usage.len()).end].iter()).map(|(used, _)| used);
@@ -78,9 +79,10 @@ fn window(starts: &[usize], step: usize, steps: usize) -> Range<usize> {
 
 /// Returns the running total after each step, with the time so far in windows.
 fn totals(usage: impl Iterator<Item = impl std::borrow::Borrow<f64>>) -> impl Iterator<Item = (f64, f64)> {
-    usage.scan((0.0, 0.0), |total, used| {
-        *total = (total.0 + used.borrow(), total.1 + 1.0 / STEPS as f64);
-        Some(*total)
+    usage.scan((0.0, 0.0), |(total, windows), used| {
+        *total += used.borrow();
+        *windows += 1.0 / STEPS as f64;
+        Some((*total, *windows))
     })
 }
 

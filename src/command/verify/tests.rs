@@ -91,7 +91,7 @@ fn findings_by_request(
     }
     let report = Report::new(&options, &runs, &Judge::new(&options, &runs, &records, 0..start_ms));
     roxmltree::Document::parse(&report.chart()).unwrap();
-    (report.verdict().1, report.findings)
+    (report.verdict().name, report.findings)
 }
 
 #[test]

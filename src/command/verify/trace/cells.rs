@@ -25,10 +25,12 @@ pub(super) fn tokens(cell: &str) -> Result<f64, &'static str> {
     if is_grouped && groups.len() == 2 && cell.ends_with(".000") {
         return Err("may have decimals or a separator for thousands. Export plain numbers");
     }
-    let number = if is_grouped { groups.concat() } else { cell.replace(',', ".") }.parse::<f64>().ok();
-    number
-        .filter(|it| it.fract() == 0.0 && (0.0..=MAX_TOKENS).contains(it))
-        .ok_or("is not a whole number from 0 to a million")
+
+    let plain = if is_grouped { groups.concat() } else { cell.replace(',', ".") };
+    match plain.parse::<f64>() {
+        Ok(number) if number.fract() == 0.0 && (0.0..=MAX_TOKENS).contains(&number) => Ok(number),
+        _ => Err("is not a whole number from 0 to a million"),
+    }
 }
 
 /// Reads a column of times as seconds, or returns the index of a cell that is none. Where days and months could be
@@ -39,8 +41,9 @@ pub(super) fn times(cells: &[&str], is_in_ms: bool) -> Result<Vec<f64>, usize> {
     };
     let mut readings = vec![read(&|cell| number(cell, is_in_ms)), read(&standard)];
     readings.extend(DATES.map(|format| read(&|cell| local(cell, format))));
+
     let length = |times: &[f64]| times.iter().map(|time| (time - times[0]).abs()).fold(0.0, f64::max);
-    let furthest = readings.iter().filter_map(|it| it.as_ref().err().copied()).max().unwrap_or(0);
+    let furthest = readings.iter().filter_map(|reading| reading.as_ref().err().copied()).max().unwrap_or(0);
     readings.into_iter().flatten().min_by(|one, other| length(one).total_cmp(&length(other))).ok_or(furthest)
 }
 
@@ -50,6 +53,7 @@ fn number(cell: &str, is_in_ms: bool) -> Option<f64> {
     {
         return Some(seconds(time));
     }
+
     let number = cell.replace(',', ".").parse::<f64>().ok()? / if is_in_ms { 1e3 } else { 1.0 };
     [1.0, 1e3, 1e6, 1e9].map(|unit| number / unit).into_iter().find(|seconds| seconds.abs() < MAX_SECONDS)
 }
@@ -68,8 +72,10 @@ fn local(cell: &str, format: &str) -> Option<f64> {
     let (date, time) = cell.split_at(cell[..cell.find(':')?].rfind(' ').unwrap_or(0));
     let date = Vec::from_iter(date.split(|char: char| !char.is_alphanumeric()).filter(|part| !part.is_empty()));
     let date = if date.is_empty() { Date::default() } else { Date::strptime(format, date.join(" ")).ok()? };
+
     let time = time.trim().replace('\u{202f}', " ");
     let time = TIMES.iter().find_map(|format| Time::strptime(format, &time).ok())?;
+
     TimeZone::UTC.to_timestamp(date.to_datetime(time)).ok().map(seconds)
 }
 

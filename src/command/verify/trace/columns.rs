@@ -21,12 +21,16 @@ const MISLEADING: &str = "cost spend usd price status cached cache latency durat
 
 /// Splits a title at punctuation and in camel case.
 fn words(title: &str) -> Vec<String> {
-    let (mut text, mut previous) = (String::new(), ' ');
+    let mut text = String::new();
+    let mut previous = ' ';
     for char in title.chars() {
-        text.extend((previous.is_lowercase() && char.is_uppercase()).then_some(' '));
+        if previous.is_lowercase() && char.is_uppercase() {
+            text.push(' ');
+        }
         text.push(if char.is_alphanumeric() { char.to_ascii_lowercase() } else { ' ' });
         previous = char;
     }
+
     text.replace("tokens", " tokens ").split_whitespace().map(str::to_owned).collect()
 }
 
@@ -62,6 +66,7 @@ pub(super) fn describe(header: Option<&StringRecord>, column: usize) -> String {
 pub(super) fn choose(header: Option<&StringRecord>, width: usize, named: [Option<&str>; 3]) -> Result<[usize; 3]> {
     let titles: Vec<&str> = header.into_iter().flatten().collect();
     let mut chosen = [0; 3];
+
     for (role, word) in ROLES.into_iter().enumerate() {
         let fits = |title| named[role].map_or_else(|| has_role(title, role), |name| name.eq_ignore_ascii_case(title));
         let mut found: Vec<usize> = (0..titles.len()).filter(|at| fits(titles[*at])).collect();
@@ -70,10 +75,12 @@ pub(super) fn choose(header: Option<&StringRecord>, width: usize, named: [Option
         if found.iter().any(is_count) {
             found.retain(is_count);
         }
+
         chosen[role] = match (&found[..], named[role]) {
             ([only], _) => *only,
             ([one, other, ..], _) => {
-                let [one, other] = [one, other].map(|at| describe(header, *at));
+                let one = describe(header, *one);
+                let other = describe(header, *other);
                 bail!("{one} and {other} may both be the {word}. Choose one with --{word}-column")
             }
             ([], Some(name)) => {
@@ -83,11 +90,13 @@ pub(super) fn choose(header: Option<&StringRecord>, width: usize, named: [Option
             ([], None) if width <= 3 && titles.get(role).is_none_or(|title| !has_word(title, MISLEADING)) => role,
             ([], None) => bail!("no column is clearly the {word}. Give its title or number with --{word}-column"),
         };
+
         let column = describe(header, chosen[role]);
         ensure!(
             !chosen[..role].contains(&chosen[role]),
             "{column} would be read twice. Name all three columns with flags such as --{word}-column"
         );
     }
+
     Ok(chosen)
 }

@@ -30,6 +30,7 @@ pub(super) fn read(bytes: &[u8], named: [Option<&str>; 3]) -> Result<Trace> {
     let start = start.or_else(|| first_rows().position(|record| record.len() >= 3 && has_numbers(record)));
     let (titles, records) = records.split_at(start.unwrap_or(records.len()));
     let first = records.first().context("it has no line with a time, input tokens and output tokens")?;
+
     let header = titles.last().filter(|record| record.iter().filter(|cell| !cell.is_empty()).count() >= 3);
     let width = first.len() - first.iter().rev().take_while(|cell| cell.is_empty()).count();
     let chosen =
@@ -40,9 +41,11 @@ pub(super) fn read(bytes: &[u8], named: [Option<&str>; 3]) -> Result<Trace> {
     let invalid = |row, role: usize, why: &str| {
         anyhow!("line {}, {}: `{:.40}` {why}", line(&records[row]), columns[role], cell(row, role))
     };
+
     let is_in_ms = header.and_then(|header| header.get(chosen[0])).is_some_and(columns::is_in_ms);
     let times = cells::times(&Vec::from_iter((0..records.len()).map(|row| cell(row, 0))), is_in_ms);
     let times = times.map_err(|row| invalid(row, 0, "is not a time. Write seconds, or dates in one format"))?;
+
     let tokens = |row, role| cells::tokens(cell(row, role)).map_err(|why| invalid(row, role, why));
     let rows = times.into_iter().enumerate().map(|(row, time)| Ok([time, tokens(row, 1)?, tokens(row, 2)?]));
     let mut rows = rows.collect::<Result<Vec<_>>>()?;
@@ -60,24 +63,29 @@ fn records(bytes: &[u8]) -> Result<Vec<StringRecord>> {
     quotum::server::record_reader::utf8(bytes)?.read_to_end(&mut decoded)?;
     ensure!(!decoded.contains(&0), "it is not text. Save it as CSV");
     let text = String::from_utf8_lossy(&decoded).replace("\r\n", "\n").replace('\r', "\n");
+
     let split = |separator: u8| {
         let mut reader = csv::ReaderBuilder::new();
         reader.has_headers(false).flexible(true).trim(csv::Trim::All).delimiter(separator);
-        reader.from_reader(text.as_bytes()).into_records().flatten().filter(|it| {
-            !it.as_slice().is_empty() && (!it.as_slice().starts_with('#') || columns::is_header(it, [None; 3]))
+        reader.from_reader(text.as_bytes()).into_records().flatten().filter(|record| {
+            let line = record.as_slice();
+            !line.is_empty() && (!line.starts_with('#') || columns::is_header(record, [None; 3]))
         })
     };
+
     // The last of equals wins. Commas also occur in numbers and dates.
     let fitting = |separator: &u8| split(*separator).take(2 * MAX_TITLES).filter(|record| record.len() >= 3).count();
-    let separator = b",|;\t".iter().copied().max_by_key(fitting).filter(|it| fitting(it) > 0);
+    let separator = b",|;\t".iter().copied().max_by_key(fitting).filter(|best| fitting(best) > 0);
+
     // The reader gives a record the position of any empty lines before it.
     let with_line = |mut record: StringRecord| {
         let mut at = record.position()?.clone();
-        let skipped = text.get(at.byte() as usize..)?.lines().take_while(|it| it.is_empty());
+        let skipped = text.get(at.byte() as usize..)?.lines().take_while(|line| line.is_empty());
         at.set_line(at.line() + skipped.count() as u64);
         record.set_position(Some(at));
         Some(record)
     };
+
     Ok(split(separator.unwrap_or(b' ')).filter_map(with_line).collect())
 }
 
