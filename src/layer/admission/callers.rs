@@ -61,7 +61,8 @@ impl Payers {
     pub fn count_rejection(&self, observer: &dyn Observer) {
         let Self { enforced, observed, .. } = self;
         let only_observed = observed.iter().filter(|payer| enforced.iter().all(|other| other.shown != payer.shown));
-        for shown in enforced.iter().chain(only_observed).map(|payer| &payer.shown).chain(&self.without_rate_limits()) {
+        let with_rate_limits = enforced.iter().chain(only_observed).map(|payer| &payer.shown);
+        for shown in with_rate_limits.chain(&self.without_rate_limits()) {
             observer.refused_by_any(&shown.each, &shown.who);
         }
     }
@@ -72,6 +73,7 @@ impl Payers {
             Owner::Caller(caller) => Some(caller),
             Owner::Deployment(_) => None,
         });
+
         let mut found = Vec::new();
         for caller in with_budgets.chain(self.slots.iter().map(|(_, caller)| caller)) {
             let has_rate_limit = self.enforced.iter().chain(&self.observed).any(|payer| payer.shown == *caller);
@@ -91,8 +93,9 @@ impl Payers {
     /// Returns whether a spent limit rejects a request whatever a tokenizer counts, and none finds its bytes too large.
     pub fn reject_any_count(&self, uncounted: &Demand, least_cost: impl Fn() -> Usd) -> bool {
         let callers = || self.enforced.iter().map(|payer| (&payer.caller, Capacity::of(payer.caller.quotas())));
-        let is_spent = callers().any(|(caller, capacity)| caller.is_short_of(|quota| uncounted.least(capacity, quota)))
-            || self.budgets.iter().any(|payer| payer.is_short_of(&least_cost));
+        let lacks_quota =
+            callers().any(|(caller, capacity)| caller.is_short_of(|quota| uncounted.least(capacity, quota)));
+        let is_spent = lacks_quota || self.budgets.iter().any(|payer| payer.is_short_of(&least_cost));
         is_spent && callers().all(|(_, capacity)| capacity.fits(uncounted.alone(capacity)))
     }
 
@@ -140,20 +143,23 @@ struct State {
 
 /// The caller's reservations while the request tries one deployment. Dropping it leaves them for the next deployment,
 /// unless the request is queued.
-pub(super) struct CallerHold<'a>(&'a CallerAdmission<'a>, Vec<CallerReservation>);
+pub(super) struct CallerHold<'a> {
+    admission: &'a CallerAdmission<'a>,
+    reservations: Vec<CallerReservation>,
+}
 
 impl CallerHold<'_> {
     /// Keeps the reservations for the attempt of a request that has been admitted.
     pub(super) fn keep(self) {
-        self.0.state().queued = None;
+        self.admission.state().queued = None;
     }
 }
 
 impl Drop for CallerHold<'_> {
     fn drop(&mut self) {
-        let mut state = self.0.state();
+        let mut state = self.admission.state();
         if state.queued.is_none() && state.reservations.is_empty() {
-            state.reservations = take(&mut self.1);
+            state.reservations = take(&mut self.reservations);
         }
     }
 }
@@ -193,7 +199,10 @@ impl<'a> CallerAdmission<'a> {
     ) -> Result<(), Refusal> {
         let model = &call.model;
         let Err(mut rejection) = self.reserve(|| MaxWaits::of(deployments())).await else { return Ok(()) };
-        rejection.not_before(deployments().map(|it| it.full_for(call, prompts)).min().unwrap_or_default());
+
+        let deployments_full_for = deployments().map(|deployment| deployment.full_for(call, prompts)).min();
+        rejection.not_before(deployments_full_for.unwrap_or_default());
+
         let (mut rejected, claim) = rejection.finish(self.metrics);
         Box::pin(rejected.denied.refresh(&self.payers.callers(), FLEET_USAGE_TIMEOUT)).await;
         let mut refusal = refusal::denied_caller(&rejected, model, claim, family);
@@ -211,8 +220,8 @@ impl<'a> CallerAdmission<'a> {
         model: &str,
         max: impl Fn() -> MaxWaits,
     ) -> Result<(), Refusal> {
-        let is_free = self.demand.is_free;
-        for (slots, caller) in self.payers.slots.iter().filter(|_| !is_free) {
+        let limits = if self.demand.is_free { &[][..] } else { &self.payers.slots };
+        for (slots, caller) in limits {
             if let Some(index) = kept.iter().position(|slot| slots.includes(slot)) {
                 self.state().slots.push(kept.swap_remove(index));
                 continue;
@@ -229,6 +238,7 @@ impl<'a> CallerAdmission<'a> {
             }
             self.state().slots.push(slot);
         }
+
         // A reload may have removed the limit that the request was queued for.
         self.slot_wait.end();
         self.was_queued = !self.slot_wait.waited.is_zero();
@@ -247,10 +257,11 @@ impl<'a> CallerAdmission<'a> {
             Ok(reservations) => reservations,
             Err(rejection) => Box::pin(self.wait_for_quota(rejection, max())).await?,
         };
+
         if !payers.observed.is_empty() {
-            for (caller, quota) in
-                Box::pin(observe(&payers.observed, &demand, &mut reservations, !max().burst_wait.is_zero())).await
-            {
+            let may_wait = !max().burst_wait.is_zero();
+            let exceeded = Box::pin(observe(&payers.observed, &demand, &mut reservations, may_wait)).await;
+            for (caller, quota) in exceeded {
                 self.would_refuse(caller, Some(quota));
             }
         }
@@ -272,22 +283,28 @@ impl<'a> CallerAdmission<'a> {
         let mut place = None;
         let mut queued = None;
         let mut refunds_seen_at = None;
+
         let decision = loop {
             let awaits_refunds = rejection.awaits_refunds();
             if awaits_refunds && rejection.payer.caller.pods() > 1 {
                 refunds_seen_at = Some(Instant::now());
             }
             let is_for_refunds = awaits_refunds || refunds_seen_at.is_some_and(|at| at.elapsed() < STALE_USAGE);
+
             let queue = rejection.queue();
             let is_overloaded = queued.is_none() && max.is_overloaded(queue);
             awaits_peer = rejection.awaits_peer(awaits_peer);
             let wait_left = stopwatch.left(max, false);
-            let (cause, wait_left) = match () {
-                () if is_for_refunds => (Cause::Refunds { is_overloaded }, wait_left),
-                () if rejection.awaits_report() && !wait_left.is_zero() => (Cause::Report { is_overloaded }, wait_left),
-                () if awaits_peer => (Cause::Peer, wait_left.max(max.for_peers.saturating_sub(stopwatch.waited()))),
-                () => (Cause::Closed, wait_left.min(stopwatch.caller_wait_left())),
+            let (cause, wait_left) = if is_for_refunds {
+                (Cause::Refunds { is_overloaded }, wait_left)
+            } else if rejection.awaits_report() && !wait_left.is_zero() {
+                (Cause::Report { is_overloaded }, wait_left)
+            } else if awaits_peer {
+                (Cause::Peer, wait_left.max(max.for_peers.saturating_sub(stopwatch.waited())))
+            } else {
+                (Cause::Closed, wait_left.min(stopwatch.caller_wait_left()))
             };
+
             let situation = Situation {
                 cause,
                 ends_in: rejection.denied().retry_after().unwrap_or(Duration::MAX),
@@ -301,21 +318,25 @@ impl<'a> CallerAdmission<'a> {
             let (WaitStep::Poll(left) | WaitStep::PollForRefunds(left)) = situation.next_step() else {
                 break Err(rejection);
             };
+
             if queued.is_none() {
                 queued = self.count_as_queued(None, Duration::ZERO, !was_queued).ok();
             }
             place = queued.as_ref().and_then(|_| queue.join(place, stopwatch.arrival()));
             let Some(place) = &mut place else { break Err(rejection) };
+
             stopwatch.start();
             _ = tokio::time::timeout(left, place.next_check()).await;
             if is_for_refunds {
                 stopwatch.count_as_burst();
             }
+
             match try_reserve(&self.payers.enforced, &self.demand, Some(stopwatch.arrival())).await {
                 Err(again) => rejection = again,
                 reserved => break reserved,
             }
         };
+
         self.waited = stopwatch.stop().inspect(|waited| self.metrics.waited(*waited)).unwrap_or_default();
         decision
     }
@@ -327,14 +348,15 @@ impl<'a> CallerAdmission<'a> {
     ) -> Result<Option<CallerHold<'a>>, Box<CallerRejection<'a>>> {
         let Payers { enforced, observed, budgets, .. } = self.payers;
         if enforced.is_empty() && observed.is_empty() {
-            return Ok((!budgets.is_empty()).then(|| CallerHold(self, Vec::new())));
+            return Ok((!budgets.is_empty()).then(|| CallerHold { admission: self, reservations: Vec::new() }));
         }
+
         let mut reservations = self.take_reservations();
         if reservations.is_empty() {
             reservations = Box::pin(try_reserve(enforced, &self.demand, arrived)).await?;
             Box::pin(observe(observed, &self.demand, &mut reservations, false)).await;
         }
-        Ok(Some(CallerHold(self, reservations)))
+        Ok(Some(CallerHold { admission: self, reservations }))
     }
 
     /// Refunds the reservations of a request that has to wait, and counts its expected usage and `cost` instead.
@@ -343,21 +365,27 @@ impl<'a> CallerAdmission<'a> {
     /// If the request `is_new` to the queue, and the caller's queued requests are expected to use up a limit.
     pub(super) fn enqueue(
         &self,
-        (mean_output, cost): (Option<u64>, impl Fn() -> Usd),
+        mean_output: Option<u64>,
+        cost: impl Fn() -> Usd,
         waited: Duration,
         is_new: bool,
     ) -> Result<(), Rejection<'a>> {
         if self.state().queued.is_some() {
             return Ok(());
         }
+
         drop(self.take_reservations());
         let mut amounts = self.count_as_queued(mean_output, waited, is_new).map_err(Rejection::Caller)?;
-        for BudgetPayer { account, owner, estimates, .. } in self.payers.budgets.iter().filter(|it| !it.is_observed) {
-            let (Some(estimates), requested) = (estimates, cost()) else { continue };
+        for BudgetPayer { account, owner, estimates, .. } in
+            self.payers.budgets.iter().filter(|payer| !payer.is_observed)
+        {
+            let requested = cost();
+            let Some(estimates) = estimates else { continue };
             let blocked = |inner| Box::new(Blocked::BehindQueued(owner.clone(), BudgetDenied { inner, requested }));
             let added = estimates.queued.add(&account.0, Claim::tokens(requested.micros()), waited, is_new);
             amounts.push(added.map_err(blocked).map_err(Rejection::Budget)?);
         }
+
         self.state().queued = Some(amounts);
         Ok(())
     }
@@ -368,12 +396,16 @@ impl<'a> CallerAdmission<'a> {
         waited: Duration,
         is_new: bool,
     ) -> Result<Vec<QueuedAmounts>, Box<CallerRejection<'a>>> {
+        if self.demand.is_free {
+            return Ok(Vec::new());
+        }
+
         let add = |payer: &'a Payer| {
             let usage = payer.usage_while_queued(&self.demand, mean_output);
             let added = payer.estimates.queued.add(&payer.caller, usage, waited, is_new);
             added.map_err(|denied| CallerRejection::behind_queued(payer, self.demand, denied, usage))
         };
-        self.payers.enforced.iter().filter(|_| !self.demand.is_free).map(add).collect()
+        self.payers.enforced.iter().map(add).collect()
     }
 
     fn would_refuse(&mut self, caller: &CallerLabels, quota: Option<crate::Quota>) {
@@ -389,6 +421,7 @@ impl<'a> CallerAdmission<'a> {
         if is_current && charge.is_current() {
             return true;
         }
+
         self.metrics.late();
         if !is_current {
             drop(self.take_reservations());

@@ -74,6 +74,7 @@ where
             if let Some(short) = self.wait_candidate.take() {
                 return Some(Step::Wait(short));
             }
+
             let mut level = self.levels.next()?.into_iter();
             if level.len() == 1 {
                 // This level has no other deployment to try first, so skip straight to waiting.

@@ -64,6 +64,7 @@ impl Deployment {
             .refunding_cached_input(refunds_cached_input)
             .of_model(model);
         let meter = Arc::new(meter.after(previous.map(|previous| &*previous.meter)));
+
         Self {
             handle,
             meter,
@@ -80,14 +81,23 @@ impl Deployment {
     /// Returns for how long the deployment is at least paused, or too full for a request even after this pod's refunds.
     /// It is zero if the request could wait for that long.
     pub fn full_for(&self, call: &Call, prompts: &Prompts) -> Duration {
-        let (outlook, now, policy) = (self.meter.outlook(call, prompts), self.handle.now(), self.handle.policy());
-        let standings = self.handle.recent_usage().into_iter().filter(|_| policy.mode != Mode::Observe);
-        let ends = standings.filter_map(|it| {
-            let (unit, window) = (it.quota.unit(), it.quota.grid().window_at(now));
-            let (used, needed) = (it.used.saturating_sub(outlook.back.amount(unit)), outlook.likely.amount(unit));
-            let is_full = needed <= it.limit && used.saturating_add(needed) > it.vested;
-            is_full.then(|| it.quota.slices().covered_at(window, used, needed, now).plus(policy.edge))
+        let outlook = self.meter.outlook(call, prompts);
+        let now = self.handle.now();
+        let policy = self.handle.policy();
+        let mut standings = self.handle.recent_usage();
+        if policy.mode == Mode::Observe {
+            standings.clear();
+        }
+
+        let ends = standings.into_iter().filter_map(|standing| {
+            let unit = standing.quota.unit();
+            let window = standing.quota.grid().window_at(now);
+            let used = standing.used.saturating_sub(outlook.back.amount(unit));
+            let needed = outlook.likely.amount(unit);
+            let is_full = needed <= standing.limit && used.saturating_add(needed) > standing.vested;
+            is_full.then(|| standing.quota.slices().covered_at(window, used, needed, now).plus(policy.edge))
         });
+
         let end = ends.chain(self.handle.paused_until()).max();
         end.map(|end| end.since(now)).filter(|left| *left > policy.wait).unwrap_or_default()
     }

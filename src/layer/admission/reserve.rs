@@ -76,17 +76,21 @@ impl<'a> Reserver<'a> {
         &self,
         target: &mut Target<'a, C>,
         wait: QuotaWait,
-        (slot, place): (Option<Slot>, &mut Option<Place<'a>>),
+        slot: Option<Slot>,
+        place: &mut Option<Place<'a>>,
         tolerates: impl Fn(Availability) -> bool,
     ) -> Result<Granted<'a, C>, Rejection<'a>> {
         let Target { candidate, model, .. } = *target;
         check(candidate.availability(&self.request, model.name), &tolerates)?;
+
         let mut extras = match wait {
             QuotaWait::PeersFirst => None,
             _ => Some(self.reserve_extras(candidate, model, slot).await?),
         };
+        // A request that queues for quota holds nothing else, and takes the rest again once it has the quota.
         let release = || {
-            (extras, *place) = (None, None);
+            extras = None;
+            *place = None;
             self.enqueue(candidate, model)
         };
         let (handle, permit) = self.reserve_quota(target, wait, release).await?;
@@ -97,11 +101,14 @@ impl<'a> Reserver<'a> {
                 self.reserve_extras(candidate, model, None).await?
             }
         };
+
         check(candidate.enter(&self.request, model.name, !self.stopwatch.waited().is_zero()), &tolerates)?;
         if slot.as_ref().is_some_and(Slot::is_over_limit) {
             self.metrics.would_refuse(&Owner::Deployment(limit_id(candidate).into()), None);
         }
-        callers.into_iter().for_each(CallerHold::keep);
+        if let Some(callers) = callers {
+            callers.keep();
+        }
         Ok(Granted { candidate, handle, permit, spend, slot })
     }
 
@@ -115,7 +122,7 @@ impl<'a> Reserver<'a> {
             let quote = || self.quote(candidate, model).ok().flatten();
             let cost = || quote().map_or(Usd::default(), |spend| spend.quote.while_queued(output));
             let is_new = !self.was_queued() && callers.deadline.is_none();
-            callers.enqueue((output, cost), self.stopwatch.waited(), is_new)?;
+            callers.enqueue(output, cost, self.stopwatch.waited(), is_new)?;
         }
         self.was_queued.store(true, Ordering::Relaxed);
         self.stopwatch.start();
@@ -143,12 +150,14 @@ impl<'a> Reserver<'a> {
         if let Some(callers) = self.callers {
             extras.callers = callers.hold(arrived).await.map_err(Rejection::Caller)?;
         }
+
         if let Some((quote, bill)) = self.quote(candidate, model)?.zip(self.bill.as_ref()) {
             let of_deployment = candidate.deployment().budget_queue(self.request.sender);
             let ahead = |payer: &BudgetPayer| payer.queue().unwrap_or(of_deployment).ahead_of(arrived);
             let reserved = Box::pin(quote.reserve([bill.payers, candidate.budgets()], ahead)).await;
             extras.spend = Some(reserved.map_err(Rejection::Budget)?);
         }
+
         if extras.slot.is_none()
             && !self.request.prompts.are_only_counted()
             && let Some(slots) = candidate.deployment().handle.slots()
@@ -163,6 +172,7 @@ impl<'a> Reserver<'a> {
             };
             extras.slot = Some(decision.map_err(|denied| Rejection::NoSlot(slots, denied))?);
         }
+
         Ok(extras)
     }
 
@@ -173,12 +183,16 @@ impl<'a> Reserver<'a> {
         wait: QuotaWait,
         on_queued: impl FnOnce() -> Result<(), Rejection<'a>>,
     ) -> Result<(&'a Handle, Permit<'static>), Rejection<'a>> {
-        let (deployment, Request { call, prompts, caller, .. }) = (target.candidate.deployment(), self.request);
+        let deployment = target.candidate.deployment();
+        let Request { call, prompts, caller, .. } = self.request;
         let estimate = deployment.meter.estimate(call, prompts);
         let choose_handle = || deployment.handle_for(target.candidate.class(&self.request), caller, estimate);
         let handle = *target.handle.get_or_insert_with(choose_handle);
+
         let sizing = Sizing::new(&deployment.meter, call, prompts, handle.class_index());
-        let (claim, outlook) = (sizing.claim(estimate), || sizing.outlook());
+        let claim = sizing.claim(estimate);
+        let outlook = || sizing.outlook();
+
         let begun = Instant::now();
         let preferred = sizing.preferred_claim(estimate).and_then(|claim| handle.probe(claim).ok());
         let decision = if preferred.is_some() || wait == QuotaWait::None {
@@ -212,6 +226,7 @@ impl<'a> Reserver<'a> {
                 decision
             }
         };
+
         let mut permit = decision.map_err(|denied| Rejection::Denied(handle, claim, denied))?.into_owned();
         sizing.admitted(&mut permit);
         Ok((handle, permit))

@@ -25,8 +25,7 @@ const TIE: Duration = Duration::from_millis(20);
 #[derive(Debug)]
 pub struct Selector<'a, C, L, I: Iterator<Item = &'a C>> {
     reserver: Reserver<'a>,
-    /// The untried candidates of one model.
-    untried: Option<(Model<'a>, Steps<L, I>)>,
+    untried: Option<Untried<'a, C, L, I>>,
     /// The model of the latest reservation.
     model: Model<'a>,
     /// One for each candidate that has rejected the request, by the rank of its model and then earliest first.
@@ -34,6 +33,13 @@ pub struct Selector<'a, C, L, I: Iterator<Item = &'a C>> {
     is_sole_option: bool,
     /// Whether a hung candidate is no last resort yet, because a fallback may admit the request.
     defers_hung: bool,
+}
+
+/// The untried candidates of one model.
+#[derive(Debug)]
+struct Untried<'a, C: 'a, L, I: Iterator<Item = &'a C>> {
+    model: Model<'a>,
+    steps: Steps<L, I>,
 }
 
 impl<'a, C, L, I> Selector<'a, C, L, I>
@@ -44,12 +50,18 @@ where
 {
     /// Creates a selector. Decision and wait times are recorded in `metrics`.
     pub fn new(levels: L, request: Request<'a>, metrics: Option<&'a dyn Metrics>) -> Self {
-        let (metrics, model) = (metrics.unwrap_or(&()), Model { name: &request.call.model, rank: 0 });
-        let (stopwatch, was_queued) = Default::default();
-        let reserver = Reserver { request, bill: None, callers: None, metrics, stopwatch, was_queued };
+        let model = Model { name: &request.call.model, rank: 0 };
+        let reserver = Reserver {
+            request,
+            bill: None,
+            callers: None,
+            metrics: metrics.unwrap_or(&()),
+            stopwatch: Default::default(),
+            was_queued: false.into(),
+        };
         Self {
             reserver,
-            untried: Some((model, Steps::new(levels))),
+            untried: Some(Untried { model, steps: Steps::new(levels) }),
             model,
             obstacles: Vec::new(),
             is_sole_option: false,
@@ -96,12 +108,12 @@ where
 
     /// Makes [`Selector::next`] try the candidates of a fallback, or those of a model once more.
     pub fn switch_to(&mut self, model: Model<'a>, levels: L) {
-        self.untried = Some((model, Steps::new(levels)));
+        self.untried = Some(Untried { model, steps: Steps::new(levels) });
     }
 
     /// Gives up the candidates of all models before this rank.
     pub fn skip_to(&mut self, rank: usize) {
-        self.untried.take_if(|(model, _)| model.rank < rank);
+        self.untried.take_if(|untried| untried.model.rank < rank);
         self.obstacles.retain(|obstacle| obstacle.target.model.rank >= rank);
     }
 
@@ -127,8 +139,8 @@ where
 
     /// Reserves at the next candidate that has capacity. Returns `None` if no remaining candidate does.
     pub async fn next(&mut self) -> Option<Granted<'a, C>> {
-        let model = self.untried.as_ref()?.0;
-        while let Some(step) = self.untried.as_mut()?.1.next() {
+        let model = self.untried.as_ref()?.model;
+        while let Some(step) = self.untried.as_mut()?.steps.next() {
             let (candidate, wait) = match step {
                 Step::Probe(candidate) => (candidate, QuotaWait::None),
                 Step::Wait(candidate) if self.is_sole_option => (candidate, QuotaWait::Queue),
@@ -137,15 +149,17 @@ where
             if self.reserver.bill.is_some_and(|bill| !candidate.serves(bill.path)) {
                 continue;
             }
+
             match self.try_at(candidate, model, wait, |_| false).await {
                 Ok(granted) => return Some(granted),
                 Err(index) => {
                     if let Rejection::Denied(_, _, denied) = &self.obstacles[index].rejection {
-                        self.untried.as_mut()?.1.record_rejection(step, denied);
+                        self.untried.as_mut()?.steps.record_rejection(step, denied);
                     }
                 }
             }
         }
+
         // Boxed, so that these rare paths do not enlarge the future of every request.
         match Box::pin(self.last_resort(model)).await {
             None if self.is_sole_option => Box::pin(self.wait()).await,
@@ -169,25 +183,40 @@ where
                 self.record_success(model);
                 return granted;
             }
+
             self.obstacles[last].is_final = true;
             if !is_first_round || clock.now().since(begun) <= STEP_WAIT {
                 break;
             }
-            self.obstacles.iter_mut().enumerate().for_each(|(index, obstacle)| obstacle.is_stale = index != last);
+            for (index, obstacle) in self.obstacles.iter_mut().enumerate() {
+                obstacle.is_stale = index != last;
+            }
         }
+
+        // The wait has changed the obstacles' ends, so they are put in order again.
         self.stop_stopwatch();
-        std::mem::take(&mut self.obstacles).into_iter().for_each(|obstacle| _ = self.insert(obstacle));
-        let model = self.obstacles.first().filter(|_| self.reported().is_none())?.target.model;
+        for obstacle in std::mem::take(&mut self.obstacles) {
+            self.insert(obstacle);
+        }
+        if self.reported().is_some() {
+            return None;
+        }
+        let model = self.obstacles.first()?.target.model;
         self.last_resort(model).await
     }
 
     /// Uses a candidate that was passed over as hung, now that no fallback has admitted the request.
     #[cfg(feature = "server")]
     pub(crate) async fn try_hung(&mut self) -> Option<Granted<'a, C>> {
-        let cooling = self.obstacles.iter().find(|it| matches!(it.rejection, Rejection::Cooldown));
-        let model = cooling.filter(|_| std::mem::take(&mut self.defers_hung))?.target.model;
+        let cooling = self.obstacles.iter().find(|obstacle| matches!(obstacle.rejection, Rejection::Cooldown))?;
+        let model = cooling.target.model;
+        if !self.defers_hung {
+            return None;
+        }
+        self.defers_hung = false;
+
         match self.last_resort(model).await {
-            None if self.obstacles.iter().any(|it| it.is_last_resort) => self.wait().await,
+            None if self.obstacles.iter().any(|obstacle| obstacle.is_last_resort) => self.wait().await,
             granted => granted,
         }
     }
@@ -242,15 +271,21 @@ where
 
     /// Uses one upstream of a model that is in cooldown, if no healthy one will have capacity later.
     async fn last_resort(&mut self, model: Model<'a>) -> Option<Granted<'a, C>> {
-        let is_of_model = |it: &Obstacle<'a, C>| it.target.model.rank == model.rank;
-        let is_cooling = |it: &Obstacle<'a, C>| is_of_model(it) && matches!(it.rejection, Rejection::Cooldown);
-        let mut cooling = self.obstacles.iter().filter(|it| is_cooling(it)).map(|it| it.target.candidate);
-        let candidate = cooling.find(|it| !(self.defers_hung && it.is_hung()))?;
-        let soonest = self.obstacles.iter().find(|it| is_of_model(it) && !is_cooling(it)).map(|it| &it.rejection);
-        if soonest.is_some_and(|it| !matches!(it, Rejection::Unreachable(_)) && !it.is_out_of_budget()) {
+        let is_of_model = |obstacle: &Obstacle<'a, C>| obstacle.target.model.rank == model.rank;
+        let is_cooling =
+            |obstacle: &Obstacle<'a, C>| is_of_model(obstacle) && matches!(obstacle.rejection, Rejection::Cooldown);
+        let mut cooling =
+            self.obstacles.iter().filter(|obstacle| is_cooling(obstacle)).map(|obstacle| obstacle.target.candidate);
+        let candidate = cooling.find(|candidate| !(self.defers_hung && candidate.is_hung()))?;
+
+        if let Some(soonest) = self.obstacles.iter().find(|obstacle| is_of_model(obstacle) && !is_cooling(obstacle))
+            && !matches!(soonest.rejection, Rejection::Unreachable(_))
+            && !soonest.rejection.is_out_of_budget()
+        {
             return None;
         }
-        self.obstacles.retain(|it| !is_cooling(it));
+
+        self.obstacles.retain(|obstacle| !is_cooling(obstacle));
         self.try_at(candidate, model, QuotaWait::Peers, is_not_paused).await.ok()
     }
 
@@ -262,13 +297,16 @@ where
         wait: QuotaWait,
         tolerates: fn(Availability) -> bool,
     ) -> Result<Granted<'a, C>, usize> {
-        let is_same =
-            |it: &Obstacle<'a, C>| std::ptr::eq(it.target.candidate, candidate) && it.target.model.rank == model.rank;
+        let is_same = |obstacle: &Obstacle<'a, C>| {
+            std::ptr::eq(obstacle.target.candidate, candidate) && obstacle.target.model.rank == model.rank
+        };
         let handle =
             self.obstacles.iter().position(is_same).and_then(|index| self.obstacles.remove(index).target.handle);
         let mut target = Target { candidate, model, handle };
-        let decision = self.reserver.reserve(&mut target, wait, (None, &mut None), tolerates).await;
+
+        let decision = self.reserver.reserve(&mut target, wait, None, &mut None, tolerates).await;
         self.stop_stopwatch();
+
         let is_last_resort = tolerates(Availability::Cooldown);
         let obstacle = |rejection| Obstacle { is_last_resort, ..Obstacle::new(target, rejection, wait) };
         let granted = decision.map_err(|rejection| self.insert(obstacle(rejection)))?;
@@ -287,8 +325,10 @@ where
     /// Deployments with one `limit_id` share their slots, so only the first of them queues for one.
     fn share_slot_queues(&mut self) {
         let mut limits = std::collections::BTreeSet::new();
-        for obstacle in self.obstacles.iter_mut().filter(|it| matches!(it.rejection, Rejection::NoSlot(..))) {
-            obstacle.is_final |= !limits.insert(limit_id(obstacle.target.candidate));
+        for obstacle in self.obstacles.iter_mut().filter(|obstacle| matches!(obstacle.rejection, Rejection::NoSlot(..)))
+        {
+            let is_first = limits.insert(limit_id(obstacle.target.candidate));
+            obstacle.is_final |= !is_first;
         }
     }
 
@@ -296,11 +336,15 @@ where
     fn record_success(&mut self, model: Model<'a>) {
         self.stop_stopwatch();
         self.model = model;
-        self.obstacles.iter_mut().for_each(|obstacle| obstacle.is_stale = true);
+        for obstacle in &mut self.obstacles {
+            obstacle.is_stale = true;
+        }
     }
 
     fn stop_stopwatch(&mut self) {
-        self.reserver.stopwatch.stop().inspect(|waited| self.reserver.metrics.waited(*waited));
+        if let Some(waited) = self.reserver.stopwatch.stop() {
+            self.reserver.metrics.waited(waited);
+        }
     }
 }
 

@@ -32,15 +32,17 @@ impl SlotWait {
         kind: &Arc<str>,
         waits_for_peers: bool,
     ) -> Result<Slot, SlotDenied> {
-        let left = slots.wait().saturating_sub(self.since.map_or(Duration::ZERO, |it| it.elapsed()));
+        let left = slots.wait().saturating_sub(self.since.map_or(Duration::ZERO, |since| since.elapsed()));
         let kept = self.place.take().filter(|place| slots.is_unchanged_for(place));
         let new =
             || if slots.wait().is_zero() && waits_for_peers { slots.acquire() } else { slots.acquire().wait(left) };
         let place = self.place.insert(kept.unwrap_or_else(|| Box::new(new())));
+
         let decision = poll_fn(|cx| {
             let decision = Pin::new(&mut **place).poll(cx);
             if decision.is_pending() && !left.is_zero() {
-                self.arrived.get_or_insert(*self.since.get_or_insert_with(Instant::now));
+                let since = *self.since.get_or_insert_with(Instant::now);
+                self.arrived.get_or_insert(since);
             }
             if let Some(since) = self.since
                 && !self.queued_for.contains(kind)
@@ -51,13 +53,14 @@ impl SlotWait {
             decision
         })
         .await;
+
         self.end();
         decision
     }
 
     pub(super) fn end(&mut self) {
         self.place = None;
-        self.waited += self.since.take().map_or(Duration::ZERO, |it| it.elapsed());
+        self.waited += self.since.take().map_or(Duration::ZERO, |since| since.elapsed());
     }
 
     /// Returns the end of the longest `wait` among the limits that the request has queued for.

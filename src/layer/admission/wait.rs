@@ -72,7 +72,8 @@ pub(super) async fn wait<'a, C: Candidate>(
     let mut waits: Vec<_> =
         obstacles.iter_mut().map(|obstacle| Box::pin(CandidateWait::new(&shared, obstacle).run())).collect();
     poll_fn(|cx| {
-        let mut polled = waits.iter_mut().enumerate().map(|(index, wait)| wait.as_mut().poll(cx).map(|it| (index, it)));
+        let mut polled =
+            waits.iter_mut().enumerate().map(|(index, wait)| wait.as_mut().poll(cx).map(|granted| (index, granted)));
         polled.find(Poll::is_ready).unwrap_or(Poll::Pending)
     })
     .await
@@ -121,10 +122,12 @@ impl<'w, 'a, C: Candidate> CandidateWait<'w, 'a, C> {
         loop {
             let step = self.begin_step();
             expected.fetch_add(step.is_expected().into(), Relaxed);
-            expected.fetch_sub(std::mem::replace(&mut self.is_expected, step.is_expected()).into(), Relaxed);
+            expected.fetch_sub(self.is_expected.into(), Relaxed);
+            self.is_expected = step.is_expected();
             if expected.load(Relaxed) == 0 {
                 return None;
             }
+
             match step {
                 WaitStep::QueueForQuota => tokio::select! {
                     biased;
@@ -155,6 +158,7 @@ impl<'w, 'a, C: Candidate> CandidateWait<'w, 'a, C> {
             sleep_until(deadline.min(opens)).await;
         }
         self.slot_queue_opens = Some(Instant::now() + STEP_WAIT);
+
         if let Rejection::NoSlot(slots, reason) = &mut self.obstacle.rejection {
             match slots.acquire().wait(deadline - Instant::now()).tentative().await {
                 Ok(slot) => return Some(slot),
@@ -170,17 +174,23 @@ impl<'w, 'a, C: Candidate> CandidateWait<'w, 'a, C> {
     /// Tries to take everything, and otherwise records the new obstacle.
     async fn try_again(&mut self, obtained: Obtained<'w>) -> Option<Granted<'a, C>> {
         let Self { shared: Waits { reserver, expected, quota_queue }, obstacle, is_expected, place, .. } = self;
-        let if_free = || quota_queue.try_acquire().ok().filter(|_| *is_expected && !obstacle.is_final);
+        let if_free = || {
+            let permit = quota_queue.try_acquire().ok()?;
+            (*is_expected && !obstacle.is_final).then_some(permit)
+        };
         let (slot, quota_queue) = match obtained {
             Obtained::Nothing => (None, if_free()),
             Obtained::Slot(slot) => (Some(slot), if_free()),
             Obtained::QuotaQueue(permit) => (None, Some(permit)),
         };
-        let wait = match obstacle.rejection {
-            _ if quota_queue.is_some() => QuotaWait::Queue,
-            Rejection::Denied(..) => QuotaWait::PeersFirst,
-            _ => QuotaWait::Peers,
+        let wait = if quota_queue.is_some() {
+            QuotaWait::Queue
+        } else if matches!(obstacle.rejection, Rejection::Denied(..)) {
+            QuotaWait::PeersFirst
+        } else {
+            QuotaWait::Peers
         };
+
         // When a pause ends, it does so for the whole queue, which need not wait for this request's round trips.
         let Target { candidate, model, .. } = obstacle.target;
         if matches!(obstacle.rejection, Rejection::Paused(_))
@@ -188,11 +198,12 @@ impl<'w, 'a, C: Candidate> CandidateWait<'w, 'a, C> {
         {
             *place = None;
         }
+
         let was_last_resort = obstacle.is_last_resort;
         let is_last_resort = |availability| {
             availability == Availability::Cooldown && (was_last_resort || *is_expected && expected.load(Relaxed) == 1)
         };
-        let decision = reserver.reserve(&mut obstacle.target, wait, (slot, place), is_last_resort).await;
+        let decision = reserver.reserve(&mut obstacle.target, wait, slot, place, is_last_resort).await;
         decision.map_err(|rejection| obstacle.update(rejection, wait)).ok()
     }
 
@@ -201,12 +212,14 @@ impl<'w, 'a, C: Candidate> CandidateWait<'w, 'a, C> {
         let reserver = self.shared.reserver;
         let queue = self.poll_queue();
         self.awaits_peer =
-            matches!(&self.obstacle.rejection, Rejection::Caller(it) if it.awaits_peer(self.awaits_peer));
+            matches!(&self.obstacle.rejection, Rejection::Caller(rejection) if rejection.awaits_peer(self.awaits_peer));
         let step = self.situation(queue).next_step();
+
         self.place = match step {
             WaitStep::GiveUp | WaitStep::QueueForSlot(_) => None,
             _ => queue.join(self.place.take(), reserver.stopwatch.arrival()),
         };
+
         match step {
             WaitStep::QueueForQuota | WaitStep::Watch | WaitStep::GiveUp => step,
             WaitStep::PollForRefunds(_) | WaitStep::Poll(_) if self.place.is_none() => WaitStep::Watch,
@@ -236,7 +249,7 @@ impl<'w, 'a, C: Candidate> CandidateWait<'w, 'a, C> {
             ends_in: rejection.ends_in(),
             wait_left: reserver.stopwatch.left(max, false).min(LONGEST_WAIT),
             burst_wait_left: reserver.stopwatch.left(max, true).min(LONGEST_WAIT),
-            was_queued: reserver.was_queued() || reserver.callers.is_some_and(|it| it.was_queued),
+            was_queued: reserver.was_queued() || reserver.callers.is_some_and(|callers| callers.was_queued),
             is_final: *is_final,
             waits_for_refunds: deployment.waits_for_refunds,
             can_queue: deployment.handle.can_queue(),
@@ -252,7 +265,8 @@ impl<'w, 'a, C: Candidate> CandidateWait<'w, 'a, C> {
         match &obstacle.rejection {
             Rejection::Caller(rejection) => rejection.queue(),
             Rejection::Budget(blocked) => {
-                let payer = bill.iter().flat_map(|bill| bill.payers).find(|it| Some(&it.owner) == blocked.owner());
+                let payer =
+                    bill.iter().flat_map(|bill| bill.payers).find(|payer| Some(&payer.owner) == blocked.owner());
                 payer
                     .and_then(BudgetPayer::queue)
                     .unwrap_or(deployment.budget_queue(request.sender))

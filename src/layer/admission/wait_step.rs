@@ -72,9 +72,14 @@ impl WaitStep {
 impl Situation {
     pub(super) fn next_step(self) -> WaitStep {
         let Self { ends_in, wait_left, burst_wait_left, was_queued, .. } = self;
+        if ends_in == Duration::MAX || !self.can_queue {
+            return WaitStep::GiveUp;
+        }
+        if self.is_final {
+            return WaitStep::Watch;
+        }
+
         match self.cause {
-            _ if ends_in == Duration::MAX || !self.can_queue => WaitStep::GiveUp,
-            _ if self.is_final => WaitStep::Watch,
             Cause::Quota => WaitStep::QueueForQuota,
             Cause::Slot if !wait_left.is_zero() => WaitStep::QueueForSlot(wait_left),
             // Each try itself waits this long for the peer.

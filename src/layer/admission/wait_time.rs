@@ -99,7 +99,9 @@ impl Stopwatch {
     /// Returns the time since the start, if it was running.
     pub(super) fn stop(&mut self) -> Option<Duration> {
         self.arrived.take();
-        self.started.take().map(|started| started.elapsed()).inspect(|waited| self.earlier += *waited)
+        let waited = self.started.take()?.elapsed();
+        self.earlier += waited;
+        Some(waited)
     }
 
     pub(super) fn waited(&self) -> Duration {
@@ -133,7 +135,7 @@ impl Stopwatch {
 
     /// Returns how much longer the request may wait for refunds, or for anything else.
     pub(super) fn left(&self, max: MaxWaits, is_for_refunds: bool) -> Duration {
-        if is_for_refunds { self.extended(max.burst_wait, max) } else { self.ordinary_wait(max) }
-            .saturating_sub(self.waited())
+        let total = if is_for_refunds { self.extended(max.burst_wait, max) } else { self.ordinary_wait(max) };
+        total.saturating_sub(self.waited())
     }
 }

@@ -105,9 +105,11 @@ impl Deployment {
             ..Metering::default()
         });
         let burst_wait = options.burst_wait.or_else(|| {
-            let (preset, wait) = (handle.preset()?.values(), handle.policy().wait);
+            let preset = handle.preset()?.values();
+            let wait = handle.policy().wait;
             Some(if wait == preset.wait { preset.burst_wait } else { wait })
         });
+
         let output = profile.output_weight([model]).unwrap_or(profile.counting.output);
         let settings = Settings {
             metering: Metering { cached_input: metering.cached_input.or(profile.cached_input), ..metering },
@@ -116,6 +118,7 @@ impl Deployment {
             burst_wait: burst_wait.unwrap_or_default(),
             profile,
         };
+
         let mut limits = deployment::Deployment::new(handle, settings, None);
         limits.waits_for_refunds = burst_wait.is_some();
         Self(Arc::new(Configured { limits, options }))
@@ -136,13 +139,15 @@ impl Candidate for Deployment {
 
     fn quote(&self, request: &Request<'_>, bill: Bill<'_>) -> Result<Option<Box<Spend>>, Box<Blocked>> {
         let Request { call, prompts, .. } = *request;
+        if prompts.are_only_counted() {
+            return Ok(None);
+        }
+
         let prices = self.0.options.price.clone().ok_or(Blocked::UnpricedModel);
         let body = (bill.path, &call.body, bill.bulk);
-        let quote = match prices.and_then(|prices| Quote::new(prices.0, &self.0.limits.meter, (call, prompts), body)) {
-            _ if prompts.are_only_counted() => None,
-            quote if bill.payers.is_empty() => quote.ok(),
-            quote => quote?.for_budgets()?,
-        };
+        let quote = prices.and_then(|prices| Quote::new(prices.0, &self.0.limits.meter, (call, prompts), body));
+        // Without a budget, a request needs no price.
+        let quote = if bill.payers.is_empty() { quote.ok() } else { quote?.for_budgets()? };
         Ok(quote.map(Spend::new))
     }
 }

@@ -102,7 +102,8 @@ impl Shared {
             Ok(Some(parsed)) => parsed,
             Ok(None) => {
                 let response = service.call(Request::from_parts(head, Bytes::new().into())).await?;
-                let (charge, dialect) = (Charge::default(), self.dialect.clone());
+                let charge = Charge::default();
+                let dialect = self.dialect.clone();
                 let unmetered = |body| Metered::new(body, charge, dialect, Form::Unreadable, Duration::MAX);
                 return Ok(response.map(unmetered).map(Either::Left));
             }
@@ -112,6 +113,7 @@ impl Shared {
                 return Ok(self.reject(refusal));
             }
         };
+
         let mut route = (self.route)(&head, &call);
         if let Some(refusal) = route.rejection {
             return Ok(self.reject(refusal));
@@ -119,15 +121,19 @@ impl Shared {
         if route.deployments.is_empty() {
             route.deployments.push(self.deployment.clone());
         }
-        let (progress, payers) = (Progress::begin(&self.metrics, &mut route), route.take_payers(&self.estimates));
+
+        let progress = Progress::begin(&self.metrics, &mut route);
+        let payers = route.take_payers(&self.estimates);
         let Route { deployments, class, labels, .. } = route;
         let prompts = &self.count(&call, prompt, &deployments, &payers).await;
-        let (class, caller) = (class.as_deref(), labels.first().map(|caller| caller.who.as_bytes()));
+        let class = class.as_deref();
+        let caller = labels.first().map(|caller| caller.who.as_bytes());
         let request =
             selector::Request { call: &call, prompts, class, caller, sender: 0, account: 0, gateway_headers: None };
-        let demand = Demand::new((&call, prompts), deployments.iter().map(|it| &*it.0.limits.meter));
+
+        let demand = Demand::new((&call, prompts), deployments.iter().map(|deployment| &*deployment.0.limits.meter));
         let mut callers = CallerAdmission::of(&payers, demand, Vec::new(), &*self.metrics);
-        let mut admitted = match self.admit(request, &deployments, (&payers, &mut callers)).await {
+        let mut admitted = match self.admit(request, &deployments, &payers, &mut callers).await {
             Ok(admitted) => admitted,
             Err(refusal) => {
                 if refusal.is_by_limit() {
@@ -138,6 +144,7 @@ impl Shared {
                 return Ok(response);
             }
         };
+
         progress.admitted(admitted.deployment);
         admitted.charge.attach_observer(progress.clone());
         let (mut head, body) = send(service, head, request, &mut admitted, &progress).await?.into_parts();
@@ -145,6 +152,7 @@ impl Shared {
         let Admitted { deployment, slot, callers, waited, mut charge, .. } = admitted;
         let form = format::form(head.status, &mut head.headers, &mut charge, &call);
         let slots = callers.finish().await;
+
         // The rejection of an inner layer keeps the headers of its own limit.
         if !head.headers.contains_key(refusal::LIMIT) {
             let mut standings = deployment.0.limits.handle.standings();
@@ -152,6 +160,7 @@ impl Shared {
             refusal::set_standings(&mut head.headers, &standings, self.dialect.family());
         }
         refusal::set_wait(&mut head.headers, waited);
+
         let metered = Metered::new(body, charge, self.dialect.clone(), form, self.idle).with_slots(slot, slots);
         Ok(Response::from_parts(head, Either::Left(metered)))
     }
@@ -170,16 +179,20 @@ impl Shared {
         &'a self,
         request: selector::Request<'a>,
         deployments: &'a [Deployment],
-        (payers, callers): (&'a Payers, &'a mut CallerAdmission<'p>),
+        payers: &'a Payers,
+        callers: &'a mut CallerAdmission<'p>,
     ) -> Result<Admitted<'a>, Refusal> {
-        let (selector::Request { call, prompts, .. }, family) = (request, self.dialect.family());
-        let limits = || deployments.iter().map(|it| &it.0.limits);
+        let selector::Request { call, prompts, .. } = request;
+        let family = self.dialect.family();
+        let limits = || deployments.iter().map(|deployment| &deployment.0.limits);
         callers.acquire_slots(Vec::new(), &call.model, || MaxWaits::of(limits())).await?;
         callers.begin((call, prompts), family, limits).await?;
+
         let callers = &*callers;
         let bill = Bill { payers: &payers.budgets, model: &call.model, path: self.dialect.path(), bulk: Bulk::none() };
         let selector = Selector::new(deployments.chunks(1), request, Some(&*self.metrics));
         let mut selector = selector.with_budgets(bill).with_callers(callers).sole_option(deployments.len() == 1);
+
         let mut granted = selector.next().await;
         for _ in 0..=MAX_RENEWALS {
             if granted.is_none() {
@@ -189,6 +202,7 @@ impl Shared {
             let observer = Arc::clone(&self.observer);
             let mut charge = Charge::new(permit, deployment.0.limits.meter.clone(), observer, (call, prompts));
             charge.attach_spend(spend);
+
             if callers.is_in_time(&charge) {
                 callers.start_attempt(&mut charge);
                 return Ok(Admitted {
@@ -200,9 +214,12 @@ impl Shared {
                     waited: selector.waited(),
                 });
             }
+
+            // The window has ended since the reservation.
             drop((charge, slot));
             granted = Box::pin(selector.again(deployment)).await;
         }
+
         Err(selector.refusal(&call.model, family).unwrap_or_else(|| {
             let message = "The request could not be sent within the window that it had reserved in. Send it again.";
             Refusal::upstream(StatusCode::GATEWAY_TIMEOUT, message, "upstream_timeout")
@@ -233,6 +250,7 @@ where
     // Usage cannot be read from a compressed response.
     head.headers.insert(header::ACCEPT_ENCODING, HeaderValue::from_static("identity"));
     head.extensions.insert(deployment.clone());
+
     let limits = &deployment.0.limits;
     let usage_before = limits.profile.mark(&limits.handle);
     charge.start();
@@ -241,6 +259,7 @@ where
         charge.observation().responded(None);
         callers.end_attempt(charge, Ending::Failed);
     })?;
+
     let is_unsent = response.extensions().get::<NotSent>().is_some();
     progress.responded(response.status(), is_unsent);
     if is_unsent {

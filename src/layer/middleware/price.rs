@@ -39,7 +39,8 @@ impl ModelPrice {
     pub fn from_litellm(json: &str, model: &str) -> Result<Self, PriceError> {
         let prices = Prices::parse(json.trim_start_matches('\u{feff}'));
         let file = Arc::new(prices.map_err(|problem| PriceError(format!("the price file {problem}")))?);
-        let provider = model.split_once('/').map(|(it, _)| it.to_owned());
+
+        let provider = model.split_once('/').map(|(provider, _)| provider.to_owned());
         match file.find(None, model).cloned() {
             Some(Listing::Tokens(own)) => {
                 Ok(Self(PriceList { own, model: model.into(), is_written: false, is_pinned: false, file, provider }))

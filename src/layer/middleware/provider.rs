@@ -30,7 +30,8 @@ impl Provider {
         let profile = self.profile();
         let convert = |quota: Quota| {
             let own = if quota.kind() == WindowKind::Fixed { profile.with_default_kind(quota) } else { quota };
-            [Some(own), paired_bucket(quota).filter(|_| profile.pairs_buckets())]
+            let bucket = if profile.pairs_buckets() { paired_bucket(quota) } else { None };
+            [Some(own), bucket]
         };
         quotas.into_iter().flat_map(convert).flatten().collect()
     }

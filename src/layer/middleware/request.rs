@@ -29,10 +29,13 @@ where
     if let Some(encoding) = format::encoding(&head.headers) {
         return Err(refusal::unsupported_encoding(encoding));
     }
+
     // Errors of `body` are wrapped, so that an outer size limit is not taken for this one.
     let body = Limited::new(body.map_err(|error| BodyError(error.into())), max_body).collect().await;
     let body = body.map_err(|error| unread(&*error, max_body))?.to_bytes();
-    let (is_empty, is_tunnel) = (body.is_empty(), opens_tunnel(head));
+
+    let is_empty = body.is_empty();
+    let is_tunnel = opens_tunnel(head);
     match dialect::read(dialect, body) {
         // A custom dialect that accepts an empty body meters the handshake on purpose.
         Ok(parsed) if is_empty || !is_tunnel => Ok(Some(parsed)),
@@ -66,12 +69,14 @@ struct BodyError(#[source] BoxError);
 fn unread(error: &(dyn Error + 'static), max_body: usize) -> Refusal {
     let limit = if error.is::<LengthLimitError>() {
         format!("the maximum of {max_body} bytes")
-    } else if std::iter::successors(error.source(), |&cause| cause.source()).any(|it| it.is::<LengthLimitError>()) {
+    } else if std::iter::successors(error.source(), |&cause| cause.source()).any(|cause| cause.is::<LengthLimitError>())
+    {
         "this server allows".to_owned()
     } else {
         let message = "The request body was not received completely. Send the request again.";
         return Refusal::invalid(StatusCode::BAD_REQUEST, message, None, None);
     };
+
     let message = format!("The request body is larger than {limit}. Send a smaller request.");
     Refusal::invalid(StatusCode::PAYLOAD_TOO_LARGE, message, None, Some("request_too_large"))
 }

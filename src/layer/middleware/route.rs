@@ -128,7 +128,8 @@ impl Route {
 
     fn label<V: AsRef<[u8]>>(&mut self, each: &str, values: impl IntoIterator<Item = V>) -> (Vec<V>, CallerLabels) {
         let values: Vec<V> = values.into_iter().collect();
-        let texts = values.iter().map(V::as_ref).map(|it| String::from_utf8_lossy(&it[..it.len().min(MAX_SHOWN)]));
+        let texts =
+            values.iter().map(V::as_ref).map(|value| String::from_utf8_lossy(&value[..value.len().min(MAX_SHOWN)]));
         let shown = CallerLabels { each: each.into(), who: texts.collect::<Vec<_>>().join(" x ").into() };
         self.labels.push(shown.clone());
         (values, shown)
@@ -136,7 +137,10 @@ impl Route {
 
     /// Takes the per-caller limits. `estimates` tracks which requests of this pod's callers reserve an estimate.
     pub(super) fn take_payers(&mut self, estimates: &Arc<CallerEstimates>) -> Payers {
-        self.payers.budgets.iter_mut().for_each(|payer| payer.estimates = Some(Arc::clone(estimates)));
+        for payer in &mut self.payers.budgets {
+            payer.estimates = Some(Arc::clone(estimates));
+        }
+
         let payer = |(caller, shown)| Payer { caller, estimates: Arc::clone(estimates), shown };
         Payers { enforced: self.callers.drain(..).map(payer).collect(), ..std::mem::take(&mut self.payers) }
     }

@@ -90,6 +90,7 @@ pub(super) fn amounts(reserved: &Reservation<'_>, seen: &Observation, ending: En
     let is_cancelled = reserved.is_cancellable && ending == Ending::Abandoned && !seen.head.is_failure();
     let tally = if is_stream && ending != Ending::Complete { seen.tally.without_empty_prompt() } else { seen.tally };
     let seen = &Observation { tally, ..*seen };
+
     let ending = match ending {
         Ending::Abandoned if stops_upstream => Ending::Failed,
         // An error costs the same whether or not its body is read.
@@ -130,21 +131,26 @@ pub(super) fn amounts(reserved: &Reservation<'_>, seen: &Observation, ending: En
             (Outcome::Cut, reserved.at_least(output), Bound(0))
         }
     };
+
     let rule = match seen.head {
         // The deployment's estimate of the prompt may be too low, and a caller can provoke any number of failures.
         Head::ServerError if seen.tally.prompt().is_none() => PromptBound,
         Head::ServerError | Head::Declined => Same,
         _ => rule,
     };
+
     let (usage, claim) = match used {
         Reported(usage) => (Some(usage), reserved.metering.discounted(usage)),
         Assumed(claim) if seen.tally.prompt() == Some(claim.amount(Unit::InputTokens)) => {
-            let [completion, total] = [Unit::OutputTokens, Unit::Tokens].map(|unit| claim.amount(unit));
-            let cached = seen.tally.cache_use().0.min(prompt).min(total);
+            let completion = claim.amount(Unit::OutputTokens);
+            let total = claim.amount(Unit::Tokens);
+            let (cached, _) = seen.tally.cache_use();
+            let cached = cached.min(prompt).min(total);
             (None, reserved.metering.discounted(Usage { prompt, cached, completion, total }))
         }
         Assumed(claim) => (None, claim),
     };
+
     let tokens = reserved.token_counts(seen, used);
     let is_stopped = is_cancelled
         || match seen.head {
@@ -153,7 +159,7 @@ pub(super) fn amounts(reserved: &Reservation<'_>, seen: &Observation, ending: En
             _ => false,
         };
     let input = if seen.tally.prompt().is_some() { tokens.input } else { tokens.input.min(reserved.likely_prompt) };
-    let stopped = (is_stopped && matches!(rule, Bound(_))).then(|| reserved.stopped(seen, input)).flatten();
+    let stopped = if is_stopped && matches!(rule, Bound(_)) { reserved.stopped(seen, input) } else { None };
     let (claim, tokens) = match stopped {
         Some(Stopped { output, .. }) if outcome == Outcome::Cut && usage.is_none() => {
             // A caller that pays an estimate must not cost the other callers of the deployment `max_tokens`.
@@ -164,12 +170,13 @@ pub(super) fn amounts(reserved: &Reservation<'_>, seen: &Observation, ending: En
         }
         _ => (claim, tokens),
     };
+
     let text = if seen.is_in_background() { 0 } else { as_tokens(seen.text_bytes) };
-    let callers_rule = stopped.filter(|_| !reserved.demand.is_strict).unwrap_or(rule);
+    let callers_rule = if reserved.demand.is_strict { rule } else { stopped.unwrap_or(rule) };
     let amounts = Amounts {
         shown: Seen {
             prompt: reserved.discounted_prompt(seen),
-            output: usage.map_or(0, |it| it.completion).max(text),
+            output: usage.map_or(0, |usage| usage.completion).max(text),
             abandoned_output: if ending == Ending::Abandoned && stopped.is_none() { tokens.output } else { 0 },
             was_read: outcome != Outcome::Failed && !seen.head.is_failure() && !seen.has_error,
             is_reported: outcome == Outcome::Reported,
@@ -182,13 +189,16 @@ pub(super) fn amounts(reserved: &Reservation<'_>, seen: &Observation, ending: En
         caller: reserved.caller_claim(seen, claim, callers_rule),
         dollars: Dollars::default(),
     };
+
     let is_declined = matches!(seen.head, Head::Declined | Head::ServerError)
         || (seen.has_error && !seen.has_output && outcome != Outcome::Reported);
-    let dollars = reserved
-        .quote
-        .filter(|_| !is_declined)
-        .map(|quote| dollars(reserved, quote, seen, &amounts, stopped.unwrap_or(rule)));
-    Some(Amounts { dollars: dollars.unwrap_or_default(), ..amounts })
+    match reserved.quote {
+        Some(quote) if !is_declined => {
+            let dollars = dollars(reserved, quote, seen, &amounts, stopped.unwrap_or(rule));
+            Some(Amounts { dollars, ..amounts })
+        }
+        _ => Some(amounts),
+    }
 }
 
 /// Returns what the provider is taken to bill for an attempt that it did not decline.
@@ -201,11 +211,19 @@ fn dollars(
 ) -> Dollars {
     let Amounts { outcome, usage, tokens, .. } = *amounts;
     let for_all = |total| Dollars { total, caller_min: total, caller_max: total };
-    let of_tokens = || usage.map_or_else(|| quote.cost(tokens.input, tokens.output), |usage| quote.cost_of(usage));
+    let of_tokens = || match usage {
+        Some(usage) => quote.cost_of(usage),
+        None => quote.cost(tokens.input, tokens.output),
+    };
     let prompt_bound = seen.tally.prompt().unwrap_or(quote.prompt);
+
+    if outcome == Outcome::Reported {
+        return for_all(of_tokens());
+    }
+    if seen.is_in_background() {
+        return for_all(quote.cost_at_all_models(prompt_bound, quote.longest_output()));
+    }
     match rule {
-        _ if outcome == Outcome::Reported => for_all(of_tokens()),
-        _ if seen.is_in_background() => for_all(quote.cost_at_all_models(prompt_bound, quote.longest_output())),
         Bound(_) if quote.has_other_models() => {
             for_all(quote.cost_at_all_models(prompt_bound, quote.max_output().max(tokens.output)))
         }
@@ -215,8 +233,9 @@ fn dollars(
         Stopped { prompt, output } => Dollars { total: of_tokens(), ..for_all(quote.cost(prompt, output)) },
         Bound(output) => {
             let most = quote.max_output();
-            let [caller_min, caller_max] =
-                [if quote.is_capped { most } else { output }, most].map(|output| quote.cost(prompt_bound, output));
+            let least = if quote.is_capped { most } else { output };
+            let caller_min = quote.cost(prompt_bound, least);
+            let caller_max = quote.cost(prompt_bound, most);
             Dollars { total: of_tokens(), caller_min, caller_max }
         }
         Same | PromptBound => for_all(of_tokens()),
@@ -248,11 +267,12 @@ impl Reservation<'_> {
         {
             return None;
         }
-        let [likely, bound] =
-            self.quote.map_or([self.demand.likely_prompt(), self.demand.prompt], |it| [it.likely_prompt, it.prompt]);
+
+        let likely = self.quote.map_or(self.demand.likely_prompt(), |quote| quote.likely_prompt);
+        let bound = self.quote.map_or(self.demand.prompt, |quote| quote.prompt);
         let prompt = seen.tally.prompt().unwrap_or(likely.max(assumed_prompt).min(bound));
 
-        let reported = seen.tally.usage().map_or(0, |it| it.completion);
+        let reported = seen.tally.usage().map_or(0, |usage| usage.completion);
         let received = seen.text_bytes.div_ceil(RECEIVED_BYTES_PER_TOKEN).max(reported);
         let shows_text = self.is_stream || seen.head == Head::Stream;
         let hides_tokens = !shows_text || self.quote.map_or(self.demand.may_reason, Quote::may_reason);
@@ -265,7 +285,9 @@ impl Reservation<'_> {
 
     /// Returns the reported prompt, without the cached tokens that do not count.
     fn discounted_prompt(&self, seen: &Observation) -> Option<u64> {
-        seen.tally.prompt().map(|prompt| prompt - self.metering.cache_discount(seen.tally.cache_use().0.min(prompt)))
+        let prompt = seen.tally.prompt()?;
+        let (cached, _) = seen.tally.cache_use();
+        Some(prompt - self.metering.cache_discount(cached.min(prompt)))
     }
 
     /// Returns the callers' reservation for an unreported prompt of this size, if it is taken for a cache hit.
@@ -279,7 +301,7 @@ impl Reservation<'_> {
             Same => used,
             Stopped { prompt, output } => {
                 // Files cost at most their reservation, or a stopped scan would take a whole limit.
-                let files = self.callers_prompt.filter(|_| parts.files() > 0).unwrap_or(u64::MAX);
+                let files = if parts.files() > 0 { self.callers_prompt.unwrap_or(u64::MAX) } else { u64::MAX };
                 let prompt =
                     self.assumed_hit(prompt).unwrap_or(prompt.min(parts.without_files().saturating_add(files)));
                 Claim::prompt_and_output(self.discounted_prompt(seen).unwrap_or(prompt), output)
@@ -309,9 +331,12 @@ impl Reservation<'_> {
             Reported(usage) => [usage.prompt, usage.total.saturating_sub(usage.prompt)],
             Assumed(claim) => [Unit::InputTokens, Unit::OutputTokens].map(|unit| claim.amount(unit)),
         };
+
         // A price is computed from more fields of the usage than the limits need.
-        let (tally, priced) = (seen.tally.cache_use(), self.quote.map_or((0, 0), Quote::cache_use));
-        let cached_input = tally.0.max(priced.0).min(input);
-        TokenCounts { input, cached_input, cache_write: tally.1.max(priced.1).min(input - cached_input), output }
+        let (read, written) = seen.tally.cache_use();
+        let (priced_read, priced_written) = self.quote.map_or((0, 0), Quote::cache_use);
+        let cached_input = read.max(priced_read).min(input);
+        let cache_write = written.max(priced_written).min(input - cached_input);
+        TokenCounts { input, cached_input, cache_write, output }
     }
 }

@@ -37,7 +37,9 @@ impl AwsEvents {
         let mut done = 0;
         loop {
             let skipped = self.unread.min(self.pending.len() - done);
-            (done, self.unread) = (done + skipped, self.unread - skipped);
+            done += skipped;
+            self.unread -= skipped;
+
             let rest = &self.pending[done..];
             let ([length, headers, checksum, ..], _) = rest.as_chunks::<4>() else { break };
             let [length, headers] = [length, headers].map(|word| u32::from_be_bytes(*word) as usize);
@@ -54,6 +56,7 @@ impl AwsEvents {
                 break;
             }
         }
+
         if done == 0 {
             return Bytes::new();
         }
@@ -76,9 +79,10 @@ fn json_of<'a>(headers: &[u8], payload: &'a [u8]) -> Cow<'a, [u8]> {
             .into_bytes()
             .into();
     }
+
     // `InvokeModel` wraps each of the model's own events.
     let wrapped = (header(headers, ":event-type") == Some("chunk")).then(value);
-    wrapped.and_then(|it| BASE64_STANDARD.decode(it["bytes"].as_str()?).ok()).map_or(payload.into(), Cow::from)
+    wrapped.and_then(|chunk| BASE64_STANDARD.decode(chunk["bytes"].as_str()?).ok()).map_or(payload.into(), Cow::from)
 }
 
 fn header<'a>(mut headers: &'a [u8], wanted: &str) -> Option<&'a str> {
@@ -108,9 +112,12 @@ pub(super) fn exception(why: &str) -> Bytes {
     let header = |(name, value): (&str, &str)| {
         [&[name.len() as u8], name.as_bytes(), &[STRING, 0, value.len() as u8], value.as_bytes()].concat()
     };
-    let (headers, payload) = (headers.map(header).concat(), json!({"message": why}).to_string());
+    let headers = headers.map(header).concat();
+    let payload = json!({"message": why}).to_string();
+
     let lengths = [PRELUDE + headers.len() + payload.len() + CHECKSUM, headers.len()];
     let with_checksum = |bytes: Vec<u8>| [&bytes[..], &crc32fast::hash(&bytes).to_be_bytes()].concat();
+
     let prelude = with_checksum(lengths.map(|length| (length as u32).to_be_bytes()).concat());
     with_checksum([prelude, headers, payload.into_bytes()].concat()).into()
 }

@@ -64,7 +64,7 @@ pub(super) fn id(json: &[u8]) -> Option<String> {
 }
 
 pub(super) fn is_running(json: &[u8]) -> bool {
-    Polled::parse(json).and_then(|it| it.status).is_some_and(|status| RUNNING.contains(&&*status))
+    Polled::parse(json).and_then(|polled| polled.status).is_some_and(|status| RUNNING.contains(&&*status))
 }
 
 impl Background {
@@ -75,7 +75,8 @@ impl Background {
 
     /// Returns the time since the response was created.
     pub fn age(&self) -> Duration {
-        self.began.0.elapsed().saturating_add(self.began.1)
+        let (received_at, age_then) = self.began;
+        received_at.elapsed().saturating_add(age_then)
     }
 
     /// Returns the budgets that this process has charged for it.
@@ -103,19 +104,25 @@ impl Background {
 
     /// Returns whether a poll shows a response that has not ended.
     pub fn is_running(json: &[u8]) -> bool {
-        Polled::parse(json).is_some_and(|it| it.status.as_deref().is_some_and(|status| RUNNING.contains(&status)))
+        is_running(json)
     }
 
     /// Replaces the bound with the cost of a response that has this [`Background::outcome`].
     pub fn correct(&mut self, outcome: Outcome, json: &[u8], report: Report) {
-        self.quote.iter_mut().for_each(|quote| quote.read(json, report));
-        let (quote, before) = (self.quote.as_ref(), self.settlement);
-        let (bound, mut caller) = (before.cost.unwrap_or_default().total, self.caller.charged);
+        if let Some(quote) = &mut self.quote {
+            quote.read(json, report);
+        }
+
+        let quote = self.quote.as_ref();
+        let before = self.settlement;
+        let bound = before.cost.unwrap_or_default().total;
+        let mut caller = self.caller.charged;
         let usage = if let Report::Told(tally) = report { tally.usage() } else { None };
         let (total, tokens) = match (outcome, usage, quote) {
             (Outcome::Reported, Some(usage), _) => {
                 let Usage { prompt: input, cached: cached_input, completion: output, .. } = usage;
-                let cache_write = quote.map_or(0, |quote| quote.cache_use().1.min(input - cached_input));
+                let (_, written) = quote.map_or((0, 0), Quote::cache_use);
+                let cache_write = if quote.is_some() { written.min(input - cached_input) } else { 0 };
                 caller = with_min_tokens(self.metering.discounted(usage), self.caller.min);
                 (
                     quote.map_or(bound, |quote| quote.cost_of(usage)),
@@ -124,13 +131,14 @@ impl Background {
             }
             // None of its output need have passed this pod, whether or not the model reasons.
             (Outcome::Cut, _, Some(quote)) if !quote.is_strict && !quote.has_other_models() => {
-                let (input, output) =
-                    (quote.likely_prompt, unseen_output(self.age(), quote.choices).min(quote.longest_output()));
+                let input = quote.likely_prompt;
+                let output = unseen_output(self.age(), quote.choices).min(quote.longest_output());
                 (quote.cost(input, output), TokenCounts { input, output, ..TokenCounts::default() })
             }
             (Outcome::Cut, ..) => (bound, before.tokens),
             _ => (Usd::default(), TokenCounts::default()),
         };
+
         for window in self.windows.drain(..) {
             match window.unit {
                 Some(unit) => window.correct(self.caller.charged.amount(unit), caller.amount(unit)),
@@ -138,6 +146,7 @@ impl Background {
             }
         }
         self.budgets.clear();
+
         let cost = before.cost.map(|cost| Cost { total, caller: cost.caller.map(|_| total) });
         let charged_to_caller = before.charged_to_caller.map(|_| caller.amount(Unit::Tokens));
         self.settlement = Settlement { outcome, tokens, cost, charged_to_caller, ..before };

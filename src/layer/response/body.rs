@@ -75,6 +75,7 @@ impl BodyBuffer {
         if self.long.is_none() && length <= MAX_BUFFERED && self.allowance.resize(length) {
             return self.text.extend_from_slice(bytes);
         }
+
         let before = std::mem::take(&mut self.text);
         let long = self.long.get_or_insert_default();
         long.push(&before);
@@ -114,7 +115,7 @@ impl Form {
                 bytes
             }
             Self::Stream { events, hide_usage, is_over } => {
-                events.push(bytes, |event| record_event(charge, dialect, (*hide_usage, is_over), event))
+                events.push(bytes, |event| record_event(charge, dialect, *hide_usage, is_over, event))
             }
             Self::Unreadable => bytes,
         }
@@ -125,7 +126,7 @@ impl Form {
         let mut rest = Bytes::new();
         match self {
             Self::Stream { events, hide_usage, is_over } => {
-                rest = events.rest(|event| record_event(charge, dialect, (*hide_usage, is_over), event));
+                rest = events.rest(|event| record_event(charge, dialect, *hide_usage, is_over, event));
                 charge.finish(Ending::Complete);
             }
             _ if charge.is_settled() => {}
@@ -133,11 +134,13 @@ impl Form {
                 let is_running = charge.observation().is_in_background() && background::is_running(buffer.text());
                 let report = if is_running { Report::None } else { dialect.report(buffer.text()) };
                 charge.read_details(buffer.text(), report);
+
                 let seen = charge.observation();
                 seen.received(0, report);
                 if !*failed && seen.tally.usage().is_none() {
                     seen.received(buffer.text_bytes(dialect), Report::None);
                 }
+
                 charge.read_background_id(buffer.text());
                 charge.finish(if *failed { Ending::Failed } else { Ending::Complete });
             }
@@ -155,6 +158,7 @@ impl Form {
             Self::Whole { buffer, .. } => buffer.bytes,
             Self::Unreadable => return charge.finish(Ending::Unreadable),
         };
+
         charge.observation().received(unread_bytes, Report::None);
         charge.finish(Ending::Failed);
     }
@@ -222,8 +226,8 @@ impl<B: Body<Data = Bytes>> Metered<B> {
     #[doc(hidden)]
     pub fn new(inner: B, mut charge: Charge, dialect: Arc<dyn Dialect>, form: Form, idle: Duration) -> Self {
         charge.set_dialect(&dialect);
-        let (inner, idle_timeout) = (Some(inner), IdleTimeout::new(idle));
-        let mut this = Self { inner, charge, slots: None, dialect, form, idle_timeout, end: End::NotYet };
+        let idle_timeout = IdleTimeout::new(idle);
+        let mut this = Self { inner: Some(inner), charge, slots: None, dialect, form, idle_timeout, end: End::NotYet };
         if this.is_complete() {
             // An empty body is never read, so it is settled here.
             this.ended();
@@ -273,7 +277,9 @@ impl<B> Metered<B> {
     }
 
     pub(super) fn release_caller_slots(&mut self) {
-        self.slots.iter_mut().for_each(|slots| slots.of_callers.clear());
+        if let Some(slots) = &mut self.slots {
+            slots.of_callers.clear();
+        }
     }
 
     fn read(&mut self, bytes: Bytes) -> Bytes {
@@ -313,6 +319,7 @@ impl<B> Metered<B> {
             Form::Stream { events, .. } => Some(events.cut(&*self.dialect, why)),
             _ => None,
         };
+
         self.release(Bytes::new());
         self.end = End::Failing(why);
         self.idle_timeout = IdleTimeout::new(FLUSH_DELAY);
@@ -324,7 +331,8 @@ impl<B> Metered<B> {
 fn record_event(
     charge: &mut impl Settle,
     dialect: &dyn Dialect,
-    (hide_usage, is_over): (bool, &mut bool),
+    hide_usage: bool,
+    is_over: &mut bool,
     json: &[u8],
 ) -> bool {
     let mut event = dialect.event(json);
@@ -337,20 +345,25 @@ fn record_event(
     if is_zero && !event.last && !event.only_usage {
         event.report = Report::None;
     }
+
     let finished = finished_choices(json);
     let is_partial = dialect.path().ends_with("/completions") && charge.observation().choices.add(&mut event, finished);
     *is_over |= held_slots::ends_stream(dialect, &event, json);
     charge.read_details(json, event.report);
+
     let seen = charge.observation();
     seen.received(event.text_bytes, event.report);
     seen.is_usage_final &= !is_partial;
-    (seen.has_error, seen.has_last_event) = (event.failed, *is_over || event.last);
+    seen.has_error = event.failed;
+    seen.has_last_event = *is_over || event.last;
     if has_output(&event, json) {
         seen.has_output = true;
         charge.generating();
     }
+
     charge.choices_finished(finished, event.report);
     charge.read_background_id(json);
+
     if event.failed {
         charge.finish(Ending::Failed);
     } else if event.last {
@@ -359,6 +372,7 @@ fn record_event(
     } else if event.report != Report::None && !event.only_usage && !is_partial {
         charge.settle_prompt();
     }
+
     !(event.only_usage && hide_usage)
 }
 
@@ -372,7 +386,7 @@ fn finished_choices(json: &[u8]) -> u64 {
         matches!(value, [b'"', first, ..] if *first != b'"')
             && ["\"finish_reason\"", "\"finishReason\"", "\"stopReason\""]
                 .iter()
-                .any(|it| name.ends_with(it.as_bytes()))
+                .any(|field| name.ends_with(field.as_bytes()))
     };
     NAME_END.find_iter(json).filter(has_reason).count() as u64
 }
@@ -403,6 +417,7 @@ where
                 }
                 End::Done => return Poll::Ready(None),
             }
+
             let polled = this.inner.as_mut().map_or(Poll::Ready(None), |inner| Pin::new(inner).poll_frame(cx));
             let why = match polled {
                 Poll::Ready(Some(Ok(frame))) => {
@@ -437,6 +452,7 @@ where
                     "the upstream stopped sending data in the middle of its response"
                 }
             };
+
             if let Some(error_event) = this.abort(why) {
                 return Poll::Ready(Some(Ok(Frame::data(error_event))));
             }

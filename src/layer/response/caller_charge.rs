@@ -47,7 +47,11 @@ pub(in crate::layer) async fn try_reserve<'a>(
     arrived: Option<Instant>,
 ) -> Result<Vec<CallerReservation>, Box<CallerRejection<'a>>> {
     let mut paid = Vec::with_capacity(payers.len());
-    for (index, payer) in payers.iter().enumerate().filter(|_| !demand.is_free) {
+    if demand.is_free {
+        return Ok(paid);
+    }
+
+    for (index, payer) in payers.iter().enumerate() {
         paid.push(payer.reserve(demand, arrived).await.map_err(|mut rejection| {
             rejection.later = &payers[index + 1..];
             rejection
@@ -65,7 +69,11 @@ pub async fn observe<'a>(
     may_wait: bool,
 ) -> Vec<(&'a CallerLabels, Quota)> {
     let mut exceeded = Vec::new();
-    for payer in payers.iter().filter(|_| !demand.is_free) {
+    if demand.is_free {
+        return exceeded;
+    }
+
+    for payer in payers {
         let mut reservation = payer.reserve(demand, None).await.unwrap_or_else(|rejection| {
             if !(may_wait && (rejection.awaits_refunds() || rejection.awaits_peer(false))) {
                 exceeded.push((&payer.shown, rejection.denied().by()));
@@ -73,7 +81,10 @@ pub async fn observe<'a>(
             CallerReservation::new(payer, demand, Err((payer.caller.clone(), rejection.claim)))
         });
         reservation.is_observed = true;
-        reservation.shown.take_if(|own| paid.iter().flat_map(|it| &it.shown).any(|shown| shown.each == own.each));
+
+        // Usage is reported only once for each kind of caller.
+        let mut reported = paid.iter().flat_map(|earlier| &earlier.shown);
+        reservation.shown.take_if(|own| reported.any(|shown| shown.each == own.each));
         paid.push(reservation);
     }
     exceeded
@@ -83,7 +94,7 @@ impl Payer {
     /// Returns what a queued request counts as. A deployment's `mean_output` can only lower it.
     pub(in crate::layer) fn usage_while_queued(&self, demand: &Demand, mean_output: Option<u64>) -> Claim {
         let repaid = Repaid::begin(self, demand, &mut self.estimates.enter(&self.caller));
-        repaid.map_or(*demand, |it| it.expected).while_queued(Capacity::of(self.caller.quotas()), mean_output)
+        repaid.map_or(*demand, |repaid| repaid.expected).while_queued(Capacity::of(self.caller.quotas()), mean_output)
     }
 
     async fn reserve(
@@ -96,14 +107,17 @@ impl Payer {
         if !capacity.limits_tokens() {
             return self.reserve_plainly(demand, demand.alone(capacity)).await;
         }
+
         let mut ticket = self.estimates.enter(caller);
         let repaid = Repaid::begin(self, demand, &mut ticket);
-        let (first_limits, expected) = repaid.as_ref().map_or((caller, demand), |it| (&it.caller, &it.expected));
+        let (first_limits, expected) =
+            repaid.as_ref().map_or((caller, demand), |repaid| (&repaid.caller, &repaid.expected));
         let alone = expected.alone(capacity);
         // The rare paths are boxed, so that they do not enlarge every request's future.
         if !capacity.fits(alone) {
             return Box::pin(self.reserve_plainly(demand, alone)).await;
         }
+
         if ticket.debts.is_due()
             && let Err(denied) = Box::pin(repay(caller, &ticket)).await
         {
@@ -111,6 +125,7 @@ impl Payer {
             rejection.debt = ticket.debts.lasting(rejection.denied().by().unit());
             return Err(rejection);
         }
+
         let ahead = self.estimates.poll_queues.of(caller.id()).ahead_of(arrived);
         let long_limits = repaid.as_ref().and_then(|_| caller.subset(|quota| !is_short(quota)));
         let part = self.reserve_in(first_limits, expected, &ticket, &ahead).await.map_err(|mut rejection| {
@@ -123,10 +138,12 @@ impl Payer {
                 _ => rejection,
             }
         })?;
+
         let long = match &long_limits {
             Some(limits) => Some(Box::new(Box::pin(self.reserve_in(limits, demand, &ticket, &ahead)).await?)),
             None => None,
         };
+
         let until = |part: &Part| counts_until(&part.permit, caller.now());
         ticket.hold(part.permit.claim(), long.as_deref().map_or(Timestamp::ZERO, until).max(until(&part)));
         Ok(CallerReservation { long, repaid, ticket: Some(ticket), ..CallerReservation::new(self, demand, Ok(part)) })
@@ -159,6 +176,7 @@ impl Payer {
         let may_estimate = !demand.is_strict && !capacity.is_small(bound);
         let has_turn = may_estimate && !ahead.wants_turn() && ticket.take_turn(limits.now());
         let claim = if has_turn { alone } else { bound };
+
         let mut tried = claim;
         loop {
             let (denied, is_behind_older) = match ahead.overtake(limits, tried, || ticket.is_turn_free(limits.now())) {
@@ -168,6 +186,7 @@ impl Payer {
                 },
                 Err(denied) => (denied, true),
             };
+
             let standing = *denied.denied.standing();
             let unit = standing.quota.unit();
             if unit == Unit::Requests || matches!(denied.denied, Denied::Unreachable { .. }) || !capacity.fits(alone) {
@@ -180,14 +199,18 @@ impl Payer {
                 tried = tried.with(unit, left.unwrap_or(0).max(min));
                 continue;
             }
+
             let in_flight = ticket.in_flight().amount(unit);
             let may_fit = standing.remaining().saturating_add(in_flight).saturating_sub(standing.debt) >= min;
             let is_behind_own = may_fit && (is_behind_older || in_flight > 0 || (may_estimate && !has_turn));
-            let advice = match unit == Unit::OutputTokens || demand.prompt < standing.remaining() {
-                _ if is_behind_older => BEHIND_OLDER,
-                true => BEHIND_OWN,
-                false => BEHIND_OWN_BY_PROMPT,
+            let advice = if is_behind_older {
+                BEHIND_OLDER
+            } else if unit == Unit::OutputTokens || demand.prompt < standing.remaining() {
+                BEHIND_OWN
+            } else {
+                BEHIND_OWN_BY_PROMPT
             };
+
             // Report the upper bound as Requested only if the request would fit once the caller's other requests end.
             let rejected = exhausted(denied, is_behind_own.then_some(advice));
             let mut rejection =
@@ -216,9 +239,9 @@ fn exhausted(CallerDenied { template, denied }: CallerDenied, advice: Option<&'s
 /// Returns the time at which a reservation made now stops counting against any token limit.
 pub(in crate::layer) fn counts_until(permit: &CallerPermit, now: Timestamp) -> Timestamp {
     let of_tokens = permit.charged().filter(|(quota, _)| quota.unit() != Unit::Requests);
-    let ends = of_tokens.map(|(quota, start)| match quota.for_callers().filter(|_| quota.lookback().is_zero()) {
-        Some(window) => window.window_at(start).end(),
-        None => now.plus(span(quota)),
+    let ends = of_tokens.map(|(quota, start)| match quota.for_callers() {
+        Some(window) if quota.lookback().is_zero() => window.window_at(start).end(),
+        _ => now.plus(span(quota)),
     });
     ends.max().unwrap_or(now)
 }

@@ -31,7 +31,9 @@ async fn repay_from(limit: &Caller, quota: Quota, ticket: &Ticket) -> Result<(),
         let now = limit.now();
         let Some(debt) = ticket.debts.find(|debt| debt.quota == quota && debt.due(now) > 0) else { return Ok(()) };
         let left = limit.standings().iter().map(Standing::remaining).fold(debt.due(now), u64::min);
-        let (claim, amount) = (|amount| Claim::NOTHING.with(quota.unit(), amount), left.max(1));
+        let amount = left.max(1);
+        let claim = |amount| Claim::NOTHING.with(quota.unit(), amount);
+
         match limit.acquire_once(claim(amount)).await {
             // A concurrent request may have repaid some of the debt in the meantime.
             Ok(permit) => permit.settle_claim(claim(ticket.debts.repay(quota, amount, now))),
@@ -61,12 +63,14 @@ async fn repay_until_done(caller: Caller, quota: Quota, until: Timestamp, ticket
     let (tolerated, suspended) = SUSPENSION_WINDOWS;
     let left = || ticket.debts.find(|debt| (debt.quota, debt.until) == (quota, until) && caller.now() < until);
     let (Some(limit), Some(first)) = (caller.only(quota), left()) else { return };
+
     // A debt that begins later has its own task.
     while left().is_some_and(|debt| debt.since == first.since) {
         let now = caller.now();
         if now.since(first.since) > span(quota) * tolerated {
             ticket.debts.suspend(quota, now.plus(span(quota) * suspended));
         }
+
         let delay = match repay_from(&limit, quota, &ticket).await {
             Ok(()) if left().is_none() => return,
             Ok(()) => first.slice().window_at(now).end().since(caller.now()),
@@ -88,12 +92,15 @@ pub(super) fn after_debts(mut rejected: Rejected, caller: &Caller, needed: impl 
         let delay = debt.leaves(needed(quota)).unwrap_or_default().since(caller.now());
         let by_debt = caller.exhausted(debt.standing, delay);
         let is_same_limit = rejected.denied.template == by_debt.template && rejected.denied.denied.by() == quota;
+
         match &mut rejected.denied.denied {
             Denied::Exhausted { retry_after, .. } if is_same_limit => *retry_after = delay.max(*retry_after),
             other if other.retry_after().is_some_and(|after| after < delay) => rejected.denied = by_debt,
             _ => continue,
         }
-        rejected.explanation = rejected.explanation.filter(|_| delay.is_zero()).or(Some(IN_DEBT));
+        if !delay.is_zero() || rejected.explanation.is_none() {
+            rejected.explanation = Some(IN_DEBT);
+        }
     }
     rejected
 }

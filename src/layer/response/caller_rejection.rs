@@ -61,11 +61,11 @@ impl<'a> CallerRejection<'a> {
         let Payer { caller, estimates, shown } = self.payer;
         let has_remedy = estimates.could_repay() && !self.demand.is_strict;
         let fits_long_windows = || {
-            caller
-                .standings()
-                .iter()
-                .all(|it| is_short(it.quota) || self.claim.amount(it.quota.unit()) <= it.remaining())
+            caller.standings().iter().all(|standing| {
+                is_short(standing.quota) || self.claim.amount(standing.quota.unit()) <= standing.remaining()
+            })
         };
+
         if has_remedy
             && fits_long_windows()
             && self.need.is_some_and(|need| is_short(need.quota))
@@ -81,11 +81,13 @@ impl<'a> CallerRejection<'a> {
 
     /// Returns whether the request may fit once the caller's requests in flight have ended.
     pub(in crate::layer) fn awaits_refunds(&self) -> bool {
-        let (caller, Denied::Exhausted { standing, .. }) = (&self.payer.caller, self.denied()) else { return false };
+        let Denied::Exhausted { standing, .. } = self.denied() else { return false };
+        let caller = &self.payer.caller;
+
         let alone = self.demand.alone(Capacity::of(caller.quotas())).amount(standing.quota.unit());
         let needed = if self.demand.is_strict { alone } else { alone.min(last_part(standing)) };
-        caller.unspent().any(|(it, unspent, in_flight)| {
-            it.quota == standing.quota
+        caller.unspent().any(|(other, unspent, in_flight)| {
+            other.quota == standing.quota
                 && unspent.saturating_sub(self.debt) >= needed.max(1)
                 && (in_flight > 0 || self.is_behind_own)
         })
@@ -111,6 +113,7 @@ impl<'a> CallerRejection<'a> {
                 let needed = least_of(self.claim, standing.quota).saturating_add(self.debt);
                 let is_missing =
                     standing.margin_unreachable > 0 && standing.used.saturating_add(needed) <= standing.limit;
+
                 // A primary that has just resumed takes its peers for silent, and its rejection is cached for a second.
                 let reachable = standing.spendable.saturating_add(standing.margin_reachable);
                 let claim = self.claim.amount(standing.quota.unit()).saturating_add(self.debt);
@@ -144,13 +147,17 @@ impl Payer {
     /// Gives a rejection its turn in the caller's backlog, or replaces it if a later payer's limit is spent for longer.
     fn with_retry_time(&self, rejected: Rejected, later: &[Self], demand: &Demand) -> Rejected {
         let mut rejected = self.after_debts(rejected, demand);
-        let (caller, standing) = (&self.caller, *rejected.denied.denied.standing());
-        let (estimate, share) =
-            (demand.estimate(Capacity::of(caller.quotas())), standing.limit.div_ceil(caller.pods()));
+
+        let caller = &self.caller;
+        let standing = *rejected.denied.denied.standing();
+        let estimate = demand.estimate(Capacity::of(caller.quotas()));
+        let share = standing.limit.div_ceil(caller.pods());
         // Any pod can fetch what the requests in flight leave of this window.
-        let unspent = caller.unspent().find(|(it, ..)| it.quota == standing.quota).map_or(0, |(_, unspent, _)| unspent);
+        let unspent =
+            caller.unspent().find(|(other, ..)| other.quota == standing.quota).map_or(0, |(_, unspent, _)| unspent);
         let room = Room { usage: estimate.amount(standing.quota.unit()), now: unspent.max(share), per_slice: share };
         self.estimates.backlogs.spread(caller.id(), &mut rejected.denied.denied, room, caller.now());
+
         let least = |quota| least_of(estimate, quota);
         let denied = later.iter().fold(rejected.denied.clone(), |denied, payer| payer.caller.or_later(denied, least));
         let rejected = if denied == rejected.denied { rejected } else { denied.into() };
@@ -167,7 +174,8 @@ impl Payer {
 
 /// Returns the least that must be left of a quota for a request with this estimate.
 pub(super) fn least_of(estimate: Claim, quota: Quota) -> u64 {
-    estimate.amount(quota.unit()).min(quota.for_callers().map_or(0, |it| it.amount() / REMAINDER_DIVISOR)).max(1)
+    let remainder = quota.for_callers().map_or(0, |window| window.amount() / REMAINDER_DIVISOR);
+    estimate.amount(quota.unit()).min(remainder).max(1)
 }
 
 /// Returns the remaining quota at or above which the turn's holder is admitted, however large its estimate.

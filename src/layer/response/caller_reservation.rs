@@ -50,6 +50,7 @@ impl Part {
         let tokens = tokens.max(min_tokens.min(reserved.amount(Unit::Tokens)));
         let wanted = reserved.with(Unit::InputTokens, prompt).with(Unit::Tokens, tokens);
         let claim = if may_grow { wanted } else { wanted.zip_with(reserved, u64::min) };
+
         self.permit.resize(claim);
         self.in_flight = self.permit.in_flight();
         self.overtaking.hold(claim);
@@ -97,12 +98,19 @@ impl CallerReservation {
         if let Err((caller, _)) = &self.part {
             return ChargedWindow::of_tokens(caller, None);
         }
-        self.permits().filter_map(|it| Some(ChargedWindow::of_tokens(&it.caller()?, Some(it)))).flatten().collect()
+        self.permits()
+            .filter_map(|permit| Some(ChargedWindow::of_tokens(&permit.caller()?, Some(permit))))
+            .flatten()
+            .collect()
     }
 
     /// Replaces the prompt's reservation by the tokens that a running stream has reported. `min_tokens` stay reserved.
     pub(super) fn settle_prompt(&mut self, prompt: u64, min_tokens: u64) {
-        let (Ok(part), Some(ticket), false) = (&mut self.part, &mut self.ticket, self.demand.is_strict) else { return };
+        let (Ok(part), Some(ticket)) = (&mut self.part, &mut self.ticket) else { return };
+        if self.demand.is_strict {
+            return;
+        }
+
         // Only short fixed windows can go into debt and then take a refund. The others are charged at the end.
         let can_owe = part.permit.charged().all(|(quota, _)| is_short(quota) && quota.lookback().is_zero());
         let overrun = part.settle_prompt(prompt, min_tokens, can_owe && self.repaid.is_none());
@@ -112,23 +120,32 @@ impl CallerReservation {
         if let Some(repaid) = &mut self.repaid {
             repaid.owe(overrun, ticket);
         }
+
         ticket.resize(part.permit.claim());
         ticket.wake_queue();
     }
 
     /// Replaces the reservation with the actual usage.
     pub(super) fn settle(self, actual: Claim, seen: Seen, observer: &dyn Observer) {
-        self.shown.inspect(|shown| observer.used_by(&shown.each, &shown.who, actual));
+        if let Some(shown) = self.shown {
+            observer.used_by(&shown.each, &shown.who, actual);
+        }
+
         let ticket = self.ticket.as_ref();
         match (self.part, self.repaid.zip(ticket)) {
             (Err((caller, _)), _) => caller.charge(actual),
             (Ok(part), None) => part.settle(actual, ticket),
             (Ok(part), Some((repaid, own))) => {
-                let rest = repaid.settle(&self.demand, [part.permit.claim(), actual], seen, own);
+                let rest = repaid.settle(&self.demand, part.permit.claim(), actual, seen, own);
                 part.settle(rest, ticket);
             }
         }
-        self.long.into_iter().for_each(|long| long.settle(actual, ticket));
-        self.ticket.into_iter().for_each(Ticket::finish);
+
+        if let Some(long) = self.long {
+            long.settle(actual, ticket);
+        }
+        if let Some(ticket) = self.ticket {
+            ticket.finish();
+        }
     }
 }

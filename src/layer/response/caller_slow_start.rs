@@ -54,8 +54,13 @@ impl Repaid {
         if demand.is_strict || ticket.runtime.is_none() || (demand.is_capped && overruns == Overruns::Prevent) {
             return None;
         }
+
         let caller = payer.caller.subset(is_short)?;
-        let capacity = Some(Capacity::of(caller.quotas())).filter(|it| it.limits_tokens())?;
+        let capacity = Capacity::of(caller.quotas());
+        if !capacity.limits_tokens() {
+            return None;
+        }
+
         let began = caller.now();
         let expected = demand.expected(capacity, overruns, ticket.forecast(demand.choices, began));
         let without_history = demand.expected(capacity, overruns, Forecast::default()).bound(capacity);
@@ -73,14 +78,17 @@ impl Repaid {
     pub(super) fn settle(
         mut self,
         demand: &Demand,
-        [reserved, actual]: [Claim; 2],
+        reserved: Claim,
+        actual: Claim,
         seen: Seen,
         ticket: &Ticket,
     ) -> Claim {
         let shown = Claim::prompt_and_output(seen.prompt.unwrap_or(reserved.amount(Unit::InputTokens)), seen.output);
         let known = if seen.is_reported { actual } else { actual.zip_with(shown, u64::min) };
         self.learn(demand, known, seen, ticket);
-        self.owe(known.zip_with(reserved.zip_with(self.owed, u64::saturating_add), u64::saturating_sub), ticket);
+
+        let paid = reserved.zip_with(self.owed, u64::saturating_add);
+        self.owe(known.zip_with(paid, u64::saturating_sub), ticket);
         actual.zip_with(self.owed, u64::saturating_sub)
     }
 
@@ -92,8 +100,11 @@ impl Repaid {
         }
 
         let known = known.zip_with(Claim::prompt_and_output(0, seen.abandoned_output), u64::max);
-        let [prompt, output] = [Unit::InputTokens, Unit::OutputTokens].map(|unit| known.amount(unit));
-        let exceeds = |used: Claim| TOKENS.into_iter().any(|it| used.amount(it) > self.without_history.amount(it));
+        let prompt = known.amount(Unit::InputTokens);
+        let output = known.amount(Unit::OutputTokens);
+        let exceeds =
+            |used: Claim| TOKENS.into_iter().any(|unit| used.amount(unit) > self.without_history.amount(unit));
+
         // An unfinished response shows only a lower bound, so it must not lower any reservation.
         let is_informative = seen.is_reported || exceeds(known);
         let is_large =
@@ -102,6 +113,7 @@ impl Repaid {
         if !is_informative && !is_unreported {
             return;
         }
+
         ticket.update_history(|history| {
             if seen.prompt.is_some() {
                 history.prompts.record(demand.parts, prompt);

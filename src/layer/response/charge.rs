@@ -12,6 +12,7 @@ use super::amounts::{Amounts, Reservation, amounts};
 use super::attempt::AttemptObserver;
 use super::background::{self, Background, CallerTokens};
 use super::caller_reservation::CallerReservation;
+use super::charged_window::ChargedWindow;
 use super::observation::{Ending, Observation};
 use super::payer::CallerLabels;
 use super::settle::Settle;
@@ -25,10 +26,11 @@ use crate::layer::estimate::meter::{Meter, Metering, NOTHING, Reserve, TOKENS};
 use crate::layer::estimate::prompt_bound::Prompts;
 use crate::layer::estimate::prompt_history::PromptParts;
 use crate::layer::observer::Observer;
+use crate::layer::price::blocked::Owner;
 use crate::layer::price::spend::Spend;
 use crate::layer::provider::accounting::Counting;
 use crate::layer::tuning::OVERRUN_FACTOR;
-use crate::{Claim, Mode, Permit, Unit};
+use crate::{Claim, Mode, Permit, Quota, Unit};
 
 /// The most characters of a path that are logged.
 const MAX_SHOWN_PATH: usize = 128;
@@ -53,8 +55,7 @@ struct Open {
     /// The reservation in the deployment's limits.
     permit: Option<Permit<'static>>,
     callers: Vec<CallerReservation>,
-    /// The callers whose tokens are only reported, and the request's size for them.
-    reported: Option<Box<(Vec<CallerLabels>, Demand)>>,
+    reported: Option<Box<ReportedCallers>>,
     /// The price, if it is known, and the reservations in budgets.
     spend: Option<Box<Spend>>,
     /// When the attempt began.
@@ -87,6 +88,21 @@ struct Open {
     dialect: Option<Arc<dyn Dialect>>,
 }
 
+/// The callers whose tokens are only reported, and the request's size for them.
+#[derive(Debug)]
+struct ReportedCallers {
+    callers: Vec<CallerLabels>,
+    demand: Demand,
+}
+
+/// What is needed to correct the charge of a background response later. Settling consumes its sources.
+struct Correction {
+    id: String,
+    budgets: Vec<(Owner, Quota)>,
+    windows: Vec<ChargedWindow>,
+    metering: Metering,
+}
+
 impl Charge {
     /// Creates the charge for an admitted request.
     pub fn new(
@@ -99,21 +115,29 @@ impl Charge {
         if permit.claim() == NOTHING {
             return Self::default();
         }
-        let open = Open::new(permit.claim(), meter, observer, call);
+
+        let (call, prompts) = call;
+        let open = Open::new(permit.claim(), meter, observer, call, prompts);
         open.meter.flight.begin(open.load);
         Self::of(Open { permit: Some(permit), ..open })
     }
 
     /// Creates the charge for a request that is subject only to per-caller limits.
     pub fn of_callers(callers: Vec<CallerReservation>, observer: Arc<dyn Observer>, call: (&Call, &Prompts)) -> Self {
+        let (call, prompts) = call;
         let meter = Arc::new(Meter::new(Metering::default(), Mode::Strict, Vec::new()));
         let reserved = callers.first().map_or(NOTHING, CallerReservation::claim);
-        Self::of(Open { callers, ..Open::new(reserved, meter, observer, call) })
+        Self::of(Open { callers, ..Open::new(reserved, meter, observer, call, prompts) })
     }
 
     fn of(open: Open) -> Self {
-        let (seen, written) = Default::default();
-        Self { open: Some(open), seen, written, attempt: None, has_first_token: false }
+        Self {
+            open: Some(open),
+            seen: Observation::default(),
+            written: Arc::default(),
+            attempt: None,
+            has_first_token: false,
+        }
     }
 
     /// Attaches the request's per-caller reservations, which are then settled together with this charge.
@@ -126,8 +150,10 @@ impl Charge {
 
     /// Also reports the request's usage for these callers, which have no reservation of tokens.
     pub(crate) fn report_usage_of(&mut self, callers: Vec<CallerLabels>, demand: Demand) {
-        if let Some(open) = self.open.as_mut().filter(|_| !callers.is_empty()) {
-            open.reported = Some(Box::new((callers, demand)));
+        if let Some(open) = &mut self.open
+            && !callers.is_empty()
+        {
+            open.reported = Some(Box::new(ReportedCallers { callers, demand }));
         }
     }
 
@@ -216,15 +242,20 @@ impl Settle for Charge {
     }
 
     fn read_background_id(&mut self, json: &[u8]) {
-        if let Some(open) =
-            self.open.as_mut().filter(|open| self.seen.is_in_background() && open.background_id.is_none())
+        if let Some(open) = &mut self.open
+            && self.seen.is_in_background()
+            && open.background_id.is_none()
         {
             open.background_id = background::id(json);
         }
     }
 
     fn choices_finished(&mut self, count: u64, report: Report) {
-        let Some(open) = self.open.as_mut().filter(|_| count > 0) else { return };
+        let Some(open) = &mut self.open else { return };
+        if count == 0 {
+            return;
+        }
+
         open.finished_choices = open.finished_choices.saturating_add(count);
         if open.finished_choices >= open.load.choices {
             open.finished_at = Some(Instant::now());
@@ -234,8 +265,12 @@ impl Settle for Charge {
     }
 
     fn generating(&mut self) {
-        if !std::mem::replace(&mut self.has_first_token, true) {
-            self.attempt.iter().for_each(|attempt| attempt.first_token());
+        if self.has_first_token {
+            return;
+        }
+        self.has_first_token = true;
+        if let Some(attempt) = &self.attempt {
+            attempt.first_token();
         }
     }
 
@@ -243,20 +278,20 @@ impl Settle for Charge {
         // LiteLLM's adapter reports a prompt of 0 at first, and the real one at the end.
         if let Some(prompt @ 1..) = self.seen.tally.prompt()
             && let Some(open) = &mut self.open
-            && std::mem::take(&mut open.awaits_prompt)
+            && open.awaits_prompt
         {
-            open.settle_prompt(prompt, self.seen.tally.cache_use().0.min(prompt));
+            open.awaits_prompt = false;
+            let (cached, _) = self.seen.tally.cache_use();
+            open.settle_prompt(prompt, cached.min(prompt));
         }
     }
 
     fn finish(&mut self, ending: Ending) {
         let Some(mut open) = self.open.take() else { return };
-        let (mut spend, began, id) = (open.spend.take(), open.began, open.background_id.take());
-        let background = id.map(|id| {
-            let (budgets, mut windows): (Vec<_>, Vec<_>) = spend.iter().flat_map(|spend| spend.windows()).unzip();
-            windows.extend(open.callers.iter().flat_map(CallerReservation::windows));
-            (id, budgets, windows, *open.meter.terms())
-        });
+        let mut spend = open.spend.take();
+        let began = open.began;
+        let correction = open.background_id.take().map(|id| open.correction(id, spend.as_deref()));
+
         let is_unsent = ending == Ending::Abandoned && !self.was_written();
         let (mut settlement, caller) =
             open.settle(&mut spend, &self.seen, if is_unsent { Ending::Unsent } else { ending });
@@ -264,15 +299,19 @@ impl Settle for Charge {
             settlement.outcome = Outcome::Cut;
         }
         settlement.is_abandoned = ending == Ending::Abandoned && settlement.outcome == Outcome::Cut;
+
+        // A background response without usage stays charged its bound, until a poll reports the usage.
         let Some(attempt) = &self.attempt else { return };
-        match background.zip(caller) {
-            Some(((id, budgets, windows, metering), caller))
-                if settlement.outcome != Outcome::Reported && (spend.is_some() || !windows.is_empty()) =>
-            {
-                let (quote, began) = (spend.map(|spend| spend.quote), (began, Duration::ZERO));
-                attempt.deferred(Background { id, quote, budgets, windows, caller, metering, settlement, began });
-            }
-            _ => attempt.settled(settlement),
+        if let Some(Correction { id, budgets, windows, metering }) = correction
+            && let Some(caller) = caller
+            && settlement.outcome != Outcome::Reported
+            && (spend.is_some() || !windows.is_empty())
+        {
+            let quote = spend.map(|spend| spend.quote);
+            let began = (began, Duration::ZERO);
+            attempt.deferred(Background { id, quote, budgets, windows, caller, metering, settlement, began });
+        } else {
+            attempt.settled(settlement);
         }
     }
 
@@ -288,12 +327,7 @@ impl Drop for Charge {
 }
 
 impl Open {
-    fn new(
-        reserved: Claim,
-        meter: Arc<Meter>,
-        observer: Arc<dyn Observer>,
-        (call, prompts): (&Call, &Prompts),
-    ) -> Self {
+    fn new(reserved: Claim, meter: Arc<Meter>, observer: Arc<dyn Observer>, call: &Call, prompts: &Prompts) -> Self {
         Self {
             permit: None,
             callers: Vec::new(),
@@ -320,11 +354,20 @@ impl Open {
         }
     }
 
+    fn correction(&self, id: String, spend: Option<&Spend>) -> Correction {
+        let (budgets, mut windows): (Vec<_>, Vec<_>) = spend.into_iter().flat_map(Spend::windows).unzip();
+        windows.extend(self.callers.iter().flat_map(CallerReservation::windows));
+        Correction { id, budgets, windows, metering: *self.meter.terms() }
+    }
+
     /// Replaces the prompt's part of the reservations of tokens by the tokens that the provider counts for it.
     fn settle_prompt(&mut self, prompt: u64, cached: u64) {
         let counted = prompt - self.meter.terms().cache_discount(cached);
         let on_arrival = self.meter.counts().settled(self.estimate, Claim::tokens(0)).amount(Unit::Tokens);
-        self.callers.iter_mut().for_each(|caller| caller.settle_prompt(counted, on_arrival));
+        for caller in &mut self.callers {
+            caller.settle_prompt(counted, on_arrival);
+        }
+
         let Some(permit) = &mut self.permit else { return };
         let reserved = permit.claim();
         // The provider's hold on `max_tokens` may overlap with a surcharge on the prompt.
@@ -336,6 +379,7 @@ impl Open {
             let claim = reserved.with(Unit::InputTokens, prompt).with(Unit::Tokens, output.saturating_add(prompt));
             self.meter.with_input_hold(self.meter.keep_final(reserved, claim), self.max_output)
         };
+
         // From now on, only the output can be refunded.
         let rest = Load { reserved: with_prompt(0), bound: 0, ..self.load };
         self.meter.flight.begin(rest);
@@ -350,59 +394,77 @@ impl Open {
         seen: &Observation,
         ending: Ending,
     ) -> (Settlement, Option<CallerTokens>) {
-        let reservation = Reservation {
+        let reservation = self.reservation(spend.as_deref(), seen);
+        let amounts = amounts(&reservation, seen, ending);
+        let min = reservation.min_caller_tokens();
+        let reserved = self.reserved;
+
+        // A charge of callers alone is left out, because the deployment's charge reports the same request.
+        if let Some(permit) = &self.permit {
+            self.meter.flight.end(self.load);
+            if let Some(amounts) = &amounts {
+                if self.confirms_estimate(amounts) {
+                    self.meter.record_response(self.load.choices, permit.reserved_at());
+                }
+                self.record_usage(amounts, seen, ending, spend.as_deref().is_some_and(Spend::has_budgets));
+            }
+        }
+
+        let Some(Amounts { outcome, tokens, deployment, caller, dollars, shown, .. }) = amounts else {
+            // The callers' and the budgets' reservations are refunded when they are dropped.
+            drop(self.callers);
+            let cost = spend.take().map(|_| Cost::default());
+            if let Some(permit) = self.permit {
+                permit.refund();
+            }
+            return (Settlement { outcome: Outcome::Failed, reserved, cost, ..Settlement::default() }, None);
+        };
+
+        let cost = spend.as_mut().map(|spend| spend.settle(dollars, !seen.is_in_background(), &*self.observer));
+
+        // An estimated prompt may be smaller than the reported one, whose uncached part must still be charged.
+        let unpaid = seen.tally.prompt().unwrap_or(0).saturating_sub(tokens.input);
+        let (cached, _) = seen.tally.cache_use();
+        let deployment = self.meter.after_cache_refund(deployment, cached.saturating_sub(unpaid));
+        if let Some(permit) = self.permit {
+            permit.settle_claim(deployment);
+        }
+
+        let charged_to_caller = (!self.callers.is_empty()).then(|| caller.amount(Unit::Tokens));
+        for reservation in self.callers {
+            reservation.settle(caller, shown, &*self.observer);
+        }
+        if let Some(reported) = &self.reported {
+            for labels in &reported.callers {
+                self.observer.used_by(&labels.each, &labels.who, caller);
+            }
+        }
+
+        let charged = deployment.amount(Unit::Tokens);
+        let settlement =
+            Settlement { outcome, is_abandoned: false, tokens, reserved, charged, charged_to_caller, cost };
+        (settlement, Some(CallerTokens { charged: caller, min }))
+    }
+
+    /// Describes the reservations for [`amounts`].
+    fn reservation<'a>(&'a self, spend: Option<&'a Spend>, seen: &Observation) -> Reservation<'a> {
+        let reserved_demand = self.callers.first().map(|caller| caller.demand);
+        let reported_demand = self.reported.as_ref().map(|reported| reported.demand);
+        Reservation {
             claim: self.with_reported_files(seen),
             likely_prompt: self.parts.total().max(self.meter.learned_prompt(&self.sizes).unwrap_or(0)),
-            callers_prompt: self.callers.iter().map(|it| it.claim().amount(Unit::InputTokens)).min(),
+            callers_prompt: self.callers.iter().map(|caller| caller.claim().amount(Unit::InputTokens)).min(),
             may_assume_hit: seen.tally.prompt().unwrap_or(0) == 0 && self.may_assume_hit(),
             max_output: self.max_output,
             choices: self.load.choices,
             metering: self.meter.terms(),
             counting: self.meter.counts(),
             is_cancellable: self.is_cancellable,
-            demand: self
-                .callers
-                .first()
-                .map(|caller| caller.demand)
-                .or(self.reported.as_ref().map(|it| it.1))
-                .unwrap_or_default(),
-            quote: spend.as_ref().map(|spend| &spend.quote),
+            demand: reserved_demand.or(reported_demand).unwrap_or_default(),
+            quote: spend.map(|spend| &spend.quote),
             is_stream: self.is_stream,
             elapsed: self.finished_at.unwrap_or_else(Instant::now) - self.began,
-        };
-        let (amounts, reserved) = (amounts(&reservation, seen, ending), self.reserved);
-        let min = reservation.min_caller_tokens();
-        // A charge of callers alone is left out, because the deployment's charge reports the same request.
-        if let Some(permit) = &self.permit {
-            self.meter.flight.end(self.load);
-            if amounts.is_some_and(|amounts| self.confirms_estimate(&amounts)) {
-                self.meter.record_response(self.load.choices, permit.reserved_at());
-            }
-            let has_budgets = spend.as_deref().is_some_and(Spend::has_budgets);
-            amounts.inspect(|amounts| self.record_usage(amounts, seen, ending, has_budgets));
         }
-        let Some(Amounts { outcome, tokens, deployment, caller, dollars, shown, .. }) = amounts else {
-            // The callers' and the budgets' reservations are refunded when they are dropped.
-            drop(self.callers);
-            let cost = spend.take().map(|_| Cost::default());
-            self.permit.into_iter().for_each(Permit::refund);
-            return (Settlement { outcome: Outcome::Failed, reserved, cost, ..Settlement::default() }, None);
-        };
-        let cost = spend.as_mut().map(|spend| spend.settle(dollars, !seen.is_in_background(), &*self.observer));
-        // An estimated prompt may be smaller than the reported one, whose uncached part must still be charged.
-        let unpaid = seen.tally.prompt().unwrap_or(0).saturating_sub(tokens.input);
-        let cached = seen.tally.cache_use().0.saturating_sub(unpaid);
-        let deployment = self.meter.after_cache_refund(deployment, cached);
-        self.permit.into_iter().for_each(|permit| permit.settle_claim(deployment));
-        let charged_to_caller = (!self.callers.is_empty()).then(|| caller.amount(Unit::Tokens));
-        self.callers.into_iter().for_each(|reservation| reservation.settle(caller, shown, &*self.observer));
-        for shown in self.reported.iter().flat_map(|it| &it.0) {
-            self.observer.used_by(&shown.each, &shown.who, caller);
-        }
-        let charged = deployment.amount(Unit::Tokens);
-        let settlement =
-            Settlement { outcome, is_abandoned: false, tokens, reserved, charged, charged_to_caller, cost };
-        (settlement, Some(CallerTokens { charged: caller, min }))
     }
 
     /// Returns whether some of the callers' limits keep a history, and all of those take the prompt for a cache hit.
@@ -420,38 +482,20 @@ impl Open {
 
     /// Returns whether a response is evidence for slow start. An error or a stopped stream has an unknown length.
     fn confirms_estimate(&self, amounts: &Amounts) -> bool {
-        let [used, estimate] = [amounts.deployment, self.estimate].map(|claim| claim.amount(Unit::Tokens));
+        let used = amounts.deployment.amount(Unit::Tokens);
+        let estimate = self.estimate.amount(Unit::Tokens);
         matches!(amounts.outcome, Outcome::Reported | Outcome::Unreported)
             && used <= estimate.saturating_mul(OVERRUN_FACTOR)
     }
 
     /// Passes the reported usage, or its absence, to the meter and the observer.
     fn record_usage(&self, amounts: &Amounts, seen: &Observation, ending: Ending, has_budgets: bool) {
-        let Some(usage) = amounts.usage else {
-            let (why, cause) = match ending {
-                _ if seen.head.is_failure() => return,
-                Ending::Unreadable => ("encoded", "is compressed although `accept-encoding: identity` was sent"),
-                Ending::Complete if seen.is_implausible => ("lie", "reports implausible token counts"),
-                Ending::Complete => ("silent", "reports no token counts"),
-                _ => return,
-            };
-            // A background response reports its usage later. APIs without output, such as speech, often have none,
-            // which matters only where tokens are limited.
-            let counts_tokens = has_budgets || self.meter.limits(&TOKENS);
-            if why != "silent" || !(seen.is_in_background() || (self.max_output == Some(0) && !counts_tokens)) {
-                let path = self.dialect.as_ref().map_or("", |dialect| dialect.path());
-                let path: String = path.chars().take(MAX_SHOWN_PATH).collect();
-                self.meter.log_unreported(&path, why, cause);
-                let is_limited = has_budgets || !self.callers.is_empty() || self.meter.limits(&Unit::ALL);
-                if let Some(deployment) = self.meter.deployment().filter(|_| is_limited && !path.is_empty()) {
-                    self.observer.unmetered(deployment, &path);
-                }
-            }
-            return self.observer.unreported(why);
-        };
+        let Some(usage) = amounts.usage else { return self.record_missing_usage(seen, ending, has_budgets) };
+
         if self.meter.counts() == Counting::default() {
             self.observer.estimated(self.reserved, usage.total);
         }
+
         if usage.total > 0 {
             let output = (self.max_output != Some(0)).then(|| usage.completion.div_ceil(self.load.choices.max(1)));
             let prompt = amounts.deployment.amount(Unit::InputTokens);
@@ -462,5 +506,37 @@ impl Open {
                 self.parts,
             );
         }
+    }
+
+    /// Logs and counts a successful response that should have reported its usage.
+    fn record_missing_usage(&self, seen: &Observation, ending: Ending, has_budgets: bool) {
+        if seen.head.is_failure() {
+            return;
+        }
+        let (why, cause) = match ending {
+            Ending::Unreadable => ("encoded", "is compressed although `accept-encoding: identity` was sent"),
+            Ending::Complete if seen.is_implausible => ("lie", "reports implausible token counts"),
+            Ending::Complete => ("silent", "reports no token counts"),
+            _ => return,
+        };
+
+        // A background response reports its usage later. APIs without output, such as speech, often have none,
+        // which matters only where tokens are limited.
+        let counts_tokens = has_budgets || self.meter.limits(&TOKENS);
+        let may_be_silent = seen.is_in_background() || (self.max_output == Some(0) && !counts_tokens);
+        if why != "silent" || !may_be_silent {
+            let path = self.dialect.as_ref().map_or("", |dialect| dialect.path());
+            let path: String = path.chars().take(MAX_SHOWN_PATH).collect();
+            self.meter.log_unreported(&path, why, cause);
+
+            let is_limited = has_budgets || !self.callers.is_empty() || self.meter.limits(&Unit::ALL);
+            if let Some(deployment) = self.meter.deployment()
+                && is_limited
+                && !path.is_empty()
+            {
+                self.observer.unmetered(deployment, &path);
+            }
+        }
+        self.observer.unreported(why);
     }
 }

@@ -25,13 +25,11 @@ impl ChargedWindow {
     pub(in crate::layer) fn all(caller: &Caller, permit: Option<&CallerPermit>) -> impl Iterator<Item = (Quota, Self)> {
         let starts: Vec<_> = match permit {
             Some(permit) => permit.charged().collect(),
-            None => caller.standings().iter().map(|it| (it.quota, it.window_start)).collect(),
+            None => caller.standings().iter().map(|standing| (standing.quota, standing.window_start)).collect(),
         };
         starts.into_iter().filter_map(|(quota, start)| {
-            Some((
-                quota,
-                Self { account: Account::Caller(caller.only(quota)?, start), unit: None, max_charged: u64::MAX },
-            ))
+            let account = Account::Caller(caller.only(quota)?, start);
+            Some((quota, Self { account, unit: None, max_charged: u64::MAX }))
         })
     }
 
@@ -39,8 +37,10 @@ impl ChargedWindow {
     pub(super) fn of_tokens(caller: &Caller, permit: Option<&CallerPermit>) -> Vec<Self> {
         let windows = Self::all(caller, permit).filter(|(quota, _)| quota.unit() != Unit::Requests);
         let in_tokens = |(quota, window): (Quota, Self)| {
-            let owing = permit.filter(|_| !quota.lookback().is_zero());
-            let max_charged = owing.map_or(u64::MAX, |permit| permit.claim().amount(quota.unit()));
+            let max_charged = match permit {
+                Some(permit) if !quota.lookback().is_zero() => permit.claim().amount(quota.unit()),
+                _ => u64::MAX,
+            };
             Self { unit: Some(quota.unit()), max_charged, ..window }
         };
         windows.map(in_tokens).collect()
@@ -50,8 +50,11 @@ impl ChargedWindow {
     /// reservation, a refund must not become this pod's to spend.
     pub(super) fn correct(&self, charged: u64, actual: u64) {
         let charged = charged.min(self.max_charged.max(actual));
+        if charged == actual {
+            return;
+        }
+
         match &self.account {
-            _ if charged == actual => {}
             Account::Caller(caller, start) => {
                 let difference = Claim::NOTHING.with(self.unit.unwrap_or(Unit::Tokens), charged.abs_diff(actual));
                 if caller.standings().iter().all(|standing| standing.window_start == *start) {

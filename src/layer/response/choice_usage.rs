@@ -23,6 +23,7 @@ impl ChoiceUsage {
         if call.choices <= 1 {
             return Self::default();
         }
+
         let written = ["n_cmpl", "n"].into_iter().find_map(|name| dialect::field(&call.body, name));
         let per_prompt = written.and_then(|n| n.parse::<f64>().ok()).map_or(1, |n| n as u32);
         Self {
@@ -38,15 +39,18 @@ impl ChoiceUsage {
         self.ended = self.ended.saturating_add(ended as u32);
         let Report::Told(tally) = event.report else { return false };
         let ended = std::mem::take(&mut self.ended);
-        let Some(usage) = tally.usage().filter(|_| self.unreported > 0 && ended == 1) else {
+        let follows_one_choice = self.unreported > 0 && ended == 1;
+        let (Some(usage), true) = (tally.usage(), follows_one_choice) else {
             self.unreported = 0;
             return false;
         };
+
         self.unreported -= 1;
         self.reports += 1;
         for (sum, tokens) in self.sums.iter_mut().zip([usage.prompt, usage.cached, usage.completion]) {
             *sum = sum.saturating_add(tokens as u32);
         }
+
         let repeats = u64::from(self.per_prompt.min(self.reports));
         let [prompts, cached, completion] = self.sums.map(u64::from);
         let prompt = prompts.div_ceil(repeats);

@@ -22,6 +22,7 @@ pub fn form(status: StatusCode, headers: &mut HeaderMap, charge: &mut impl Settl
     if call.cap == Some(0) && status.is_success() {
         charge.observation().received(0, usage_in_headers(headers));
     }
+
     if encoding(headers).is_some() {
         Form::Unreadable
     } else if status.is_success()

@@ -59,6 +59,7 @@ impl HeldSlots {
     pub(super) fn release(self, last: Bytes) -> Bytes {
         let Self { of_deployment, of_callers, mut withheld, .. } = self;
         drop((of_deployment, of_callers));
+
         if withheld.is_empty() {
             return last;
         }

@@ -55,6 +55,7 @@ impl<B: Body<Data = Bytes> + Unpin + Send> Drop for LateUsage<B> {
     fn drop(&mut self) {
         let Some(mut body) = self.0.take_if(|body| body.awaits_only_usage()) else { return };
         let Ok(runtime) = Handle::try_current() else { return };
+
         body.release_caller_slots();
         runtime.spawn(async move {
             let rest = async { while let Some(Ok(_)) = body.frame().await {} };

@@ -92,9 +92,15 @@ impl Observation {
         self.text_bytes = self.text_bytes.saturating_add(text_bytes);
         match report {
             Report::None => {}
-            Report::Told(tally) => (self.tally, self.is_usage_final) = (self.tally.then(tally), true),
+            Report::Told(tally) => {
+                self.tally = self.tally.then(tally);
+                self.is_usage_final = true;
+            }
             // One implausible report invalidates the earlier ones too.
-            Report::Lie => (self.tally, self.is_implausible) = (Tally::default(), true),
+            Report::Lie => {
+                self.tally = Tally::default();
+                self.is_implausible = true;
+            }
         }
         self.is_usage_final &= text_bytes == 0;
     }

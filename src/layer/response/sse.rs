@@ -60,23 +60,27 @@ impl LongEvent {
     fn push(&mut self, bytes: &[u8]) -> Option<usize> {
         let mut at = 0;
         while let Some(&byte) = bytes.get(at) {
-            if std::mem::take(&mut self.after_cr) && byte == b'\n' {
+            let follows_cr = std::mem::take(&mut self.after_cr);
+            if follows_cr && byte == b'\n' {
                 at += 1;
                 continue;
             }
             if matches!(byte, b'\n' | b'\r') {
                 at += 1;
                 self.after_cr = byte == b'\r';
-                if matches!(std::mem::take(&mut self.line), Line::Start(0)) {
+                let ended = std::mem::take(&mut self.line);
+                // An empty line ends the event.
+                if matches!(ended, Line::Start(0)) {
                     return Some(at);
                 }
                 continue;
             }
+
             let rest = &bytes[at..];
             let length = rest.iter().position(|byte| matches!(byte, b'\n' | b'\r')).unwrap_or(rest.len());
             at += match self.line {
-                Line::Start(led) if FIELD_PREFIX.get(led) == Some(&byte) => {
-                    self.line = if led + 1 == FIELD_PREFIX.len() { Line::Data } else { Line::Start(led + 1) };
+                Line::Start(matched) if FIELD_PREFIX.get(matched) == Some(&byte) => {
+                    self.line = if matched + 1 == FIELD_PREFIX.len() { Line::Data } else { Line::Start(matched + 1) };
                     1
                 }
                 Line::Start(_) | Line::Other => {
@@ -103,6 +107,7 @@ impl Events {
         let Some(end) = long.push(&bytes) else { return bytes };
         keep(long.data.text());
         self.long = None;
+
         let passed = bytes.split_to(end);
         self.pending_lf = passed.ends_with(b"\r").then_some(true);
         if bytes.is_empty() { passed } else { [passed, self.push_short(bytes, keep)].concat().into() }
@@ -121,6 +126,7 @@ impl Events {
             }
             bytes = Bytes::from(std::mem::take(&mut self.pending));
         }
+
         // The bytes to forward. Allocated only once an event has been dropped.
         let mut rest = None::<Vec<u8>>;
         let mut start = 0;
@@ -134,6 +140,7 @@ impl Events {
             }
             next = event_end(&bytes, start, start);
         }
+
         while let Some(end) = next {
             let event = &bytes[start..end];
             let data = data(event);
@@ -147,6 +154,7 @@ impl Events {
             start = end;
             next = event_end(&bytes, start, start);
         }
+
         let unfinished = bytes.len() - start;
         if unfinished > MAX_EVENT || !self.allowance.grow_to(unfinished) {
             // Forward it even if `keep` would drop it, because the rest of the event will be forwarded.
@@ -158,6 +166,7 @@ impl Events {
             }
             start = bytes.len();
         }
+
         self.pending = bytes[start..].to_vec();
         bytes.truncate(start);
         rest.map_or(bytes, Bytes::from)
@@ -196,6 +205,7 @@ fn data(event: &[u8]) -> Cow<'_, [u8]> {
         .map(|line| line.strip_prefix(b" ").unwrap_or(line));
     let first = lines.next().unwrap_or_default();
     let Some(second) = lines.next() else { return Cow::Borrowed(first) };
+
     let mut joined = first.to_vec();
     for line in std::iter::once(second).chain(lines) {
         joined.push(b'\n');

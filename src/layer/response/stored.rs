@@ -41,9 +41,14 @@ impl StoredBackground {
                 Account::Caller(caller, start) => StoredAccount::of(caller, *start)?,
                 Account::Stored(_, account) => *account,
             };
-            Some(StoredWindow { account, unit: UNITS.iter().position(|it| it == unit)?, max_charged: *max_charged })
+            Some(StoredWindow {
+                account,
+                unit: UNITS.iter().position(|known| known == unit)?,
+                max_charged: *max_charged,
+            })
         };
         let windows: Vec<_> = background.windows.iter().filter_map(stored).collect();
+
         let dollars = background.settlement.cost.unwrap_or_default().total;
         (!windows.is_empty()).then(|| Self {
             id: background.id.clone(),
@@ -71,6 +76,7 @@ impl StoredBackground {
         };
         let [micros, tokens, input, output] = self.charged;
         let charged = Claim::prompt_and_output(input, output).with(Unit::Tokens, tokens);
+
         Background {
             id: self.id,
             quote: self.quote.and_then(|quote| quote.restore(prices_of)),

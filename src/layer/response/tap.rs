@@ -59,12 +59,14 @@ impl<B: Body<Data = Bytes> + Unpin, F: FnMut(&[u8], Report) + Unpin> Body for Ta
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
         let Self { inner, form, sink } = self.get_mut();
         let frame = ready!(Pin::new(&mut *inner).poll_frame(cx));
+
         if let Some(bytes) = frame.iter().flatten().find_map(Frame::data_ref) {
             form.read(sink, &OpenAiResponses, bytes.clone());
         }
         if frame.is_none() || inner.size_hint().exact() == Some(0) {
             form.ended(sink, &OpenAiResponses);
         }
+
         Poll::Ready(frame)
     }
 

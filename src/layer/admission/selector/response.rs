@@ -14,11 +14,13 @@ where
     /// Returns [`Selector::rejection`] as a response to a request for `model`, and counts it.
     pub fn refusal(&mut self, model: &str, family: Family) -> Option<Refusal> {
         let (candidate, rejection) = self.rejection()?;
-        let (deployment, metrics) = (candidate.deployment(), self.reserver.metrics);
+        let deployment = candidate.deployment();
+        let metrics = self.reserver.metrics;
         let id = deployment.handle.deployment();
         let is_callers_budget =
             matches!(&rejection, Rejection::Budget(blocked) if matches!(blocked.owner(), Some(Owner::Caller(_))));
         let at_turn = |after| retry::turn_after_stop(deployment, &self.reserver).map_or(after, |turn| turn.max(after));
+
         let mut refusal = match rejection {
             Rejection::Cooldown => return None,
             Rejection::Caller(rejection) => {
@@ -48,6 +50,7 @@ where
                 refusal::upstream_unreachable(model, id, left).recorded(Outcome::Unavailable)
             }
         };
+
         refusal::set_standings(&mut refusal.headers, &deployment.handle.standings(), family);
         if !is_callers_budget {
             refusal::set_deployment(&mut refusal.headers, id);

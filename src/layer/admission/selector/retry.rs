@@ -16,6 +16,7 @@ pub(super) fn correct(denied: &mut Denied, deployment: &Deployment, handle: &Han
     if let Denied::Unreachable { why: Obstacle::Leaving, retry_after, .. } = denied {
         *retry_after = turn_after_stop(deployment, reserver).unwrap_or(RETRY_ELSEWHERE.min(*retry_after));
     }
+
     let request = &reserver.request;
     let Some(prospects) = handle.prospects(denied.by(), deployment.meter.peers_idle_after()) else { return };
     match denied {
@@ -26,14 +27,18 @@ pub(super) fn correct(denied: &mut Denied, deployment: &Deployment, handle: &Han
         }
         Denied::Exhausted { standing, retry_after } => {
             let standing = &prospects.bucket_usage.unwrap_or(**standing);
-            let (unit, mut outlook) = (standing.quota.unit(), deployment.meter.outlook(request.call, request.prompts));
+            let unit = standing.quota.unit();
+            let mut outlook = deployment.meter.outlook(request.call, request.prompts);
+
             // Queued requests, and those that peers have admitted with this pod's quota, are taken to refund as much
             // as this one will.
-            let (claim, usage) = (outlook.claim.amount(unit), outlook.likely.amount(unit));
+            let claim = outlook.claim.amount(unit);
+            let usage = outlook.likely.amount(unit);
             let unused = |amount: u64| (amount as f64 * (1.0 - usage as f64 / claim.max(1) as f64)) as u64;
             let queued =
                 prospects.queued.amount(unit).saturating_sub(unused(prospects.queued_without_estimate.amount(unit)));
             let queued = prospects.queued.with(unit, queued);
+
             // A small unused part may only be an error of the estimate, and the peers' requests may have ended.
             let at_peers = if usage <= claim / 2 { unused(prospects.lent) } else { 0 };
             outlook.back = outlook.back.with(unit, outlook.back.amount(unit).saturating_add(at_peers));
@@ -41,20 +46,23 @@ pub(super) fn correct(denied: &mut Denied, deployment: &Deployment, handle: &Han
             if handle.pods() > 1 && claim > unused(standing.limit / handle.pods() as u64) {
                 outlook.claim = outlook.claim.with(unit, usage);
             }
-            let left = |it: &crate::Standing| {
-                let unit = it.quota.unit();
+
+            // What a limit would have left after the refunds, the queue and this request. `None` if that is too little.
+            let left = |limit: &crate::Standing| {
+                let unit = limit.quota.unit();
                 // What peers have reserved of lent quota is not yet in their reports.
-                let unreported = it.margin_unreachable.min(prospects.lent);
-                let available = (it.spendable + it.margin_reachable)
-                    .saturating_add(outlook.back.amount(unit).min(it.used.saturating_add(unreported)));
-                available
-                    .checked_sub(queued.amount(unit).saturating_add(it.debt).saturating_add(outlook.claim.amount(unit)))
+                let unreported = limit.margin_unreachable.min(prospects.lent);
+                let refunds = outlook.back.amount(unit).min(limit.used.saturating_add(unreported));
+                let available = (limit.spendable + limit.margin_reachable).saturating_add(refunds);
+                let needed = queued.amount(unit).saturating_add(limit.debt).saturating_add(outlook.claim.amount(unit));
+                available.checked_sub(needed)
             };
             if outlook.back.amount(unit) > 0
-                && handle.recent_usage().iter().chain([standing]).all(|it| left(it).is_some())
+                && handle.recent_usage().iter().chain([standing]).all(|limit| left(limit).is_some())
             {
                 *retry_after = (*retry_after).min(deployment.meter.time_to_refunds());
             }
+
             let room =
                 Room { usage, now: left(standing).unwrap_or(0).saturating_add(usage), per_slice: prospects.per_slice };
             let caller = (request.class, request.caller, request.sender, request.account);
@@ -67,25 +75,31 @@ pub(super) fn correct(denied: &mut Denied, deployment: &Deployment, handle: &Han
 /// Returns about when a queued request would have been served, if its pod is stopping. A client that retried at once
 /// would queue at the next pod to stop, and SDKs retry only twice. Call it once for each request, oldest first.
 pub(super) fn turn_after_stop(deployment: &Deployment, reserver: &Reserver<'_>) -> Option<Duration> {
-    let (Deployment { handle, meter, .. }, request) = (deployment, &reserver.request);
+    let Deployment { handle, meter, .. } = deployment;
+    let request = &reserver.request;
     if !reserver.was_queued() || handle.can_queue() {
         return None;
     }
+
     let usage = meter.outlook(request.call, request.prompts).likely;
     let queued = {
         let mut drained = deployment.drained.lock().ignore_poison();
         *drained = drained.zip_with(usage, u64::saturating_add);
         *drained
     };
+
     // The other pods are assumed to have queues of the same length.
     let rounds = |unit, per_round: u64| queued.amount(unit) as f64 * handle.pods() as f64 / per_round.max(1) as f64;
     let for_quota = handle.recent_usage().into_iter().filter_map(|standing| {
-        let (unit, slices) = (standing.quota.unit(), standing.quota.slices());
+        let unit = standing.quota.unit();
+        let slices = standing.quota.slices();
         let later = rounds(unit, slices.amount) - standing.remaining() as f64 / slices.amount as f64;
         (later > 0.0).then(|| standing.resets_in.as_secs_f64() + (later.ceil() - 1.0) * slices.length().as_secs_f64())
     });
-    let for_slot =
-        handle.slots().map(|it| rounds(Unit::Requests, it.limit().into()) * meter.time_to_refunds().as_secs_f64());
+    let for_slot = handle
+        .slots()
+        .map(|slots| rounds(Unit::Requests, slots.limit().into()) * meter.time_to_refunds().as_secs_f64());
+
     let seconds = for_quota.chain(for_slot).fold(RETRY_ELSEWHERE.as_secs_f64(), f64::max);
     Some(Duration::from_secs_f64(seconds.min(MAX_OBEYED_DELAY.as_secs_f64())))
 }
