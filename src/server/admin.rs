@@ -106,25 +106,33 @@ impl AdminPod for Admin {
     fn reserves_bound(&self, deployment: &str) -> bool {
         let Some(proxy) = self.sources.proxy.get() else { return false };
         let models = proxy.models();
-        models.all().any(|it| it.configured.id == deployment && it.configured.reserve == crate::layer::Reserve::Bound)
+        let mut deployments = models.all().map(|backend| &backend.configured);
+        deployments.any(|configured| configured.id == deployment && configured.reserve == crate::layer::Reserve::Bound)
     }
 
     fn choices(&self) -> Choices {
         let gossip = self.gossip.get().cloned().unwrap_or_default();
         let Some(proxy) = self.sources.proxy.get() else { return gossip };
+
         let models = proxy.models();
-        let deployments = models.all().map(|backend| &backend.configured).filter(|it| it.access.alias_of.is_none());
-        let reserves = deployments.map(|it| (it.id.clone(), it.reserve)).collect();
+        let deployments =
+            models.all().map(|backend| &backend.configured).filter(|deployment| deployment.access.alias_of.is_none());
+        let reserves = deployments.map(|deployment| (deployment.id.clone(), deployment.reserve)).collect();
         Choices { overruns: Some(proxy.callers.overruns()), reserves, ..gossip }
     }
 
     fn complete(&self, status: &mut PodStatus) {
         let Some(proxy) = self.sources.proxy.get() else { return };
         status.caller_kinds = proxy.callers.kinds();
-        status.caller_slots.iter_mut().for_each(|kind| kind.observed = !proxy.callers.enforces_slots(&kind.each));
+        for kind in &mut status.caller_slots {
+            kind.observed = !proxy.callers.enforces_slots(&kind.each);
+        }
+
         let models = proxy.models();
-        let deployments = models.all().map(|backend| &backend.configured).filter(|it| it.access.alias_of.is_none());
-        let model_of: BTreeMap<&String, &String> = deployments.map(|it| (&it.id, &it.model)).collect();
+        let deployments =
+            models.all().map(|backend| &backend.configured).filter(|deployment| deployment.access.alias_of.is_none());
+        let model_of: BTreeMap<&String, &String> =
+            deployments.map(|deployment| (&deployment.id, &deployment.model)).collect();
         for limit in &mut status.limits {
             let models: BTreeSet<_> = limit.deployments.iter().flatten().filter_map(|id| model_of.get(id)).collect();
             limit.models = models.into_iter().map(|model| (*model).clone()).collect();

@@ -48,10 +48,15 @@ pub(super) fn store(folder: &Path, limiter: &Limiter, running: &mut [Entry]) {
     if responses.is_empty() {
         return;
     }
+
     let id = limiter.status().replica.bits();
     let path = folder.join(format!("{PREFIX}{id:032x}.json"));
     match write(&path, &File { version: VERSION, voucher: Voucher::issue(limiter, id, MAX_WAIT), responses }) {
-        Ok(()) => entries.into_iter().for_each(|entry| entry.is_stored = true),
+        Ok(()) => {
+            for entry in entries {
+                entry.is_stored = true;
+            }
+        }
         Err(error) => discard(&path, &format!("it cannot be written: {error}")),
     }
 }
@@ -76,7 +81,9 @@ pub(super) async fn resume(folder: PathBuf, limiter: Limiter, proxy: Arc<Proxy>)
         match read(&path) {
             Ok(file) if redeem(file.voucher, &limiter).await => {
                 let _ = fs::remove_file(&path);
-                file.responses.into_iter().for_each(|response| resume_one(response, &limiter, &proxy));
+                for response in file.responses {
+                    resume_one(response, &limiter, &proxy);
+                }
             }
             Ok(_) => {
                 discard(&path, "it has been used before, is over an hour old, or does not belong to the fleet's usage")
@@ -111,8 +118,9 @@ fn resume_one(Response { endpoint, charge }: Response, limiter: &Limiter, proxy:
         if outcome == Outcome::default() {
             return;
         }
-        let (cost_usd, input_tokens, output_tokens) =
-            (cost.unwrap_or_default().total.dollars(), tokens.input, tokens.output);
+        let cost_usd = cost.unwrap_or_default().total.dollars();
+        let input_tokens = tokens.input;
+        let output_tokens = tokens.output;
         tracing::info!(
             event = "background_settled",
             response,
@@ -122,9 +130,11 @@ fn resume_one(Response { endpoint, charge }: Response, limiter: &Limiter, proxy:
             "settled a background response of an earlier process"
         );
     };
+
     let models = proxy.models();
     let Some(backend) = models.all().find(|backend| backend.configured.id == endpoint.deployment) else {
-        let (response, deployment) = (charge.id, endpoint.deployment);
+        let response = charge.id;
+        let deployment = endpoint.deployment;
         return tracing::warn!(
             event = "background_discarded",
             response,
@@ -132,6 +142,7 @@ fn resume_one(Response { endpoint, charge }: Response, limiter: &Limiter, proxy:
             "a background response keeps its charge, because its deployment was removed"
         );
     };
+
     let prices_of = |model: &str| backend.configured.dollars.prices(|| model.to_owned());
     let background = charge.restore(limiter, &backend.limits.meter, prices_of);
     proxy.recorder.pending.insert(background, Some(Arc::new(Poller::at(&backend.upstream, endpoint))), report);

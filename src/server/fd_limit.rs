@@ -22,6 +22,7 @@ pub(super) fn raise(connections: usize) {
     let before = getrlimit(Resource::Nofile);
     raise_open_files();
     let after = getrlimit(Resource::Nofile).current;
+
     let needed = needed(connections);
     if after.is_some_and(|after| after < needed) {
         tracing::warn!(

@@ -87,12 +87,14 @@ impl Pod {
             telemetry.clone(),
             |deployment| clients.get(deployment, client),
         )?;
+
         let admin = Admin::new(limiter.clone(), cluster.clone(), credentials.clone(), telemetry.clone());
         if let Some(path) = &config.admin_credentials_file {
             admin.credentials_file.get_or_init(|| path.clone());
         }
         admin.gossip.get_or_init(|| config.gossip.choices());
         admin.sources.proxy.get_or_init(|| proxy.clone());
+
         let bounds = config.proxy.bounds;
         let linger = config.proxy.linger;
         let drain = config.proxy.drain.unwrap_or(Duration::MAX);
@@ -122,6 +124,7 @@ impl Pod {
         if let Some(folder) = self.state_dir.clone() {
             tokio::spawn(background_files::resume(folder, self.limiter.clone(), self.proxy.clone()));
         }
+
         let listener_config =
             ListenerConfig { threads, ..ListenerConfig::new(tls, self.bounds, self.telemetry.clone()) };
         let admin = self.admin.clone();
@@ -187,18 +190,21 @@ impl Serving {
             _ = self.stop.send_replace(true)
         })
         .await;
+
         let drained = async { while self.ports.join_next().await.is_some() {} };
         if tokio::time::timeout(self.drain, drained).await.is_err() {
             let drain = self.drain;
             tracing::warn!(event = "cut_off", ?drain, "aborting requests in flight: they took longer than proxy.drain");
             self.ports.shutdown().await;
         }
+
         // Before leaving, so that peers still get the corrected charges.
         let mut running = self.pending.close().await;
         if let Some(folder) = &self.state_dir {
             background_files::store(folder, &self.admin.limiter(), &mut running);
         }
         drop(running);
+
         if let Some(cluster) = &self.cluster {
             shutdown::leave(cluster).await;
         }
@@ -207,19 +213,22 @@ impl Serving {
 
 /// Returns the builder of a limiter with these deployments.
 pub fn builder(deployments: &[Arc<Deployment>]) -> Builder {
-    deployments.iter().fold(Limiter::builder(), |builder, deployment| {
-        let quotas = deployment.quotas.iter().copied();
-        let builder = builder.deployment_with(&deployment.id, quotas, policy(deployment));
-        let slots = deployment.max_parallel_requests.into_iter();
-        let builder = slots.fold(builder, |builder, limit| builder.max_parallel_requests(&deployment.id, limit));
-        let guarantees = deployment.classes.guarantees();
-        let builder =
-            guarantees.fold(builder, |builder, (class, percent)| builder.guarantee(&deployment.id, class, percent));
-        match &deployment.classes.weights[..] {
-            [] => builder,
-            classes => builder.classes(&deployment.id, classes.iter().map(|(class, weight)| (class, *weight))),
+    let mut builder = Limiter::builder();
+    for deployment in deployments {
+        builder = builder.deployment_with(&deployment.id, deployment.quotas.iter().copied(), policy(deployment));
+        if let Some(limit) = deployment.max_parallel_requests {
+            builder = builder.max_parallel_requests(&deployment.id, limit);
         }
-    })
+
+        for (class, percent) in deployment.classes.guarantees() {
+            builder = builder.guarantee(&deployment.id, class, percent);
+        }
+        let weights = &deployment.classes.weights;
+        if !weights.is_empty() {
+            builder = builder.classes(&deployment.id, weights.iter().map(|(class, weight)| (class, *weight)));
+        }
+    }
+    builder
 }
 
 pub(super) fn policy(deployment: &Deployment) -> Policy {

@@ -65,10 +65,17 @@ pub const VERSION: &str = crate::telemetry::VERSION;
 
 /// Returns the builder of the limiter that a configuration describes.
 fn limits(config: &Config) -> Builder {
-    let limits = builder(&config.deployments).node(&config.node);
-    let limits = config.preset.into_iter().fold(limits, Builder::preset);
-    let limits = config.clock_ahead.into_iter().fold(limits, Builder::clock_ahead);
-    config.state_dir.iter().fold(limits, Builder::state_dir)
+    let mut limits = builder(&config.deployments).node(&config.node);
+    if let Some(preset) = config.preset {
+        limits = limits.preset(preset);
+    }
+    if let Some(clock_ahead) = config.clock_ahead {
+        limits = limits.clock_ahead(clock_ahead);
+    }
+    if let Some(folder) = &config.state_dir {
+        limits = limits.state_dir(folder);
+    }
+    limits
 }
 
 /// Runs a pod until it receives SIGINT or SIGTERM.
@@ -79,11 +86,13 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
     // Install the handlers first, so that a signal during startup still causes a graceful shutdown.
     let mut signals = Signals::new()?;
     let hangup = signal(SignalKind::hangup())?;
+
     let hints = crate::config::model::profile::missing(config.deployments.iter().map(|deployment| &**deployment));
     for remark in config.remarks.iter().chain(&hints) {
         tracing::warn!(event = "config_remark", "{}", remark.trim_start());
     }
     fd_limit::raise(config.proxy.bounds.connections);
+
     // A pod that only runs Envoy's rate limit service has no proxy port.
     let has_proxy = config.rls.is_none() || !config.deployments.is_empty();
     let proxy_port = if has_proxy { Some(bind(config.proxy.listen, "proxy").await?) } else { None };
@@ -100,6 +109,7 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
         Some(at) => Some(bind(at, "metrics (PROMETHEUS_ADDR)").await?),
         None => None,
     };
+
     if config.embedded_stub {
         let listener = listener::bind_at((Ipv4Addr::LOCALHOST, 0).into()).await?;
         let reserve = crate::layer::Reserve::default_for(config.preset);
@@ -108,6 +118,7 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
         // The stub runs until the process exits, because draining requests still need their upstream.
         tokio::spawn(stub::serve(stub, listener, std::future::pending()));
     }
+
     // Before joining, so that a pod with an unwritable file leaves no trace in the fleet.
     let telemetry = Arc::new(Telemetry::new());
     let records = start_records(&config, &telemetry)?;
@@ -118,6 +129,7 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
         // A pod that still waits for DNS has nothing to transfer.
         _ = async { tokio::time::sleep(startup::USUAL_JOIN).await; signals.next().await } => return Ok(()),
     };
+
     let certified = config.proxy.tls.as_ref().map(|tls| tls.certified.clone());
     let tls = certified.map(tls::Tls::new).transpose()?.map(Arc::new);
     let client = clients::factory(&config.proxy, &telemetry)?;
@@ -126,6 +138,7 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
     if let Some(writer) = &records {
         pod.proxy.recorder.writer.get_or_init(|| writer.clone());
     }
+
     let cluster = pod.cluster.clone();
     let admin = pod.admin.clone();
     let rls = match &config.rls {
@@ -141,21 +154,25 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
         }
         None => None,
     };
+
     let rls_tls = config.rls.as_ref().and_then(|rls| rls.grpc_tls.clone());
     let rls_tls = rls_tls.map(|secured| {
         tls::Tls::with_client_auth(secured.tls.certified, secured.authorities)
             .map(|tls| tls.with_client_name(secured.client_name))
     });
     let rls_tls = rls_tls.transpose()?.map(Arc::new);
+
     let files = watched_files::files(
         &config,
         cluster.as_ref(),
         &pod.credentials,
         Some(&pod.proxy.callers),
-        [tls.as_ref(), rls_tls.as_ref()],
+        tls.as_ref(),
+        rls_tls.as_ref(),
         rls.as_ref(),
     );
     files.report_to(&pod.telemetry);
+
     announce(
         proxy_port.as_ref(),
         tls.is_some(),
@@ -179,28 +196,37 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
         tokio::spawn(listener::serve(port, scrape.router(), admin_listener.clone(), admin_stopped.clone()));
     }
     let admin_task = tokio::spawn(listener::serve(admin_port, admin_router, admin_listener, admin_stopped));
+
     let mut serving = match proxy_port {
         Some(port) => pod.serve_with(port, tls, threads),
         None => pod.begin(),
     };
+
     if let (Some([grpc, http]), Some(rls), Some(settings)) = (rls_ports, rls, &config.rls) {
-        let (shown, service, health) = (admin.clone(), rls.clone(), settings.health);
+        let shown = admin.clone();
+        let service = rls.clone();
+        let health = settings.health;
         let is_healthy = Arc::new(move || crate::pod::admin::unready(&*shown).is_none() && service.is_healthy(health));
+
         let plain = connection::ListenerConfig::new(None, Bounds::default(), pod.telemetry.clone());
         let max_age = config.rls.as_ref().and_then(|rls| rls.connection_age);
         let secured = connection::ListenerConfig { tls: rls_tls, max_age, ..plain.clone() };
         serving.open(grpc, envoy::grpc(rls.clone(), is_healthy.clone()), secured);
         serving.open(http, envoy::http(rls.clone(), is_healthy), plain);
+
         if let Some((from, merges)) = config.rls.as_ref().and_then(|rls| Some((rls.xds.clone()?, rls.merges))) {
             let secured = from.clone();
             let state = pod.telemetry.reload_states().add();
             tokio::spawn(envoy::follow(rls, from, merges, move || xds_tls_config(&secured, &state)));
         }
     }
-    let (limiter, is_alone) = (pod.limiter.clone(), cluster.is_none());
+
+    let limiter = pod.limiter.clone();
+    let is_alone = cluster.is_none();
     let reload = reload::Reload::new(pod, config, source, Box::new(client));
     tokio::spawn(files.clone().watch(|| true));
     tokio::spawn(reload.watch(files, hangup));
+
     tokio::select! {
         biased;
         number = signals.next() => tracing::info!(event = "draining", signal = number, "shutdown requested; draining"),
@@ -208,6 +234,7 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
             tracing::error!(event = "proxy_ended", ?ended, "a listener stopped unexpectedly; shutting down");
         }
     }
+
     signals.exit_during(serving.leave()).await;
     if is_alone {
         // Persist the unused rights, or the restarted process would lose them. In a cluster, leaving does this.
@@ -217,6 +244,7 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
     if let Some(writer) = records {
         signals.exit_during(writer.flush(|| telemetry.requests().in_flight.get())).await;
     }
+
     stop_admin.send_replace(true);
     admin_task.abort();
     tracing::info!(event = "left", "shutdown complete");
@@ -228,7 +256,9 @@ fn start_records(config: &Config, telemetry: &Telemetry) -> Result<Option<Arc<Wr
     let Some(target) = &config.proxy.usage_log else { return Ok(None) };
     let writer = Writer::start(target.clone(), config.node.clone(), telemetry.requests().records.clone());
     let writer = Arc::new(writer.map_err(|source| StartError::Records { target: target.to_string(), source })?);
-    let (rotated, mut hangup) = (writer.clone(), signal(SignalKind::hangup())?);
+
+    let rotated = writer.clone();
+    let mut hangup = signal(SignalKind::hangup())?;
     tokio::spawn(async move {
         while hangup.recv().await.is_some() {
             rotated.reopen();
@@ -282,6 +312,7 @@ fn xds_tls_config(control_plane: &Xds, state: &ReloadState) -> Result<rustls::Cl
         error.report_to(state);
         error.to_string()
     })?;
+
     state.accept();
     tls::client_config(&authorities.unwrap_or_default(), own).map_err(|error| error.to_string())
 }
@@ -320,6 +351,7 @@ async fn join(config: &Config, limiter: &Limiter, admin: &TcpListener) -> Result
         tokio::spawn(crate::pod::alone::drive(limiter.clone()));
         return Ok(None);
     }
+
     let listen = address_of(gossip.listen);
     let cluster = ClusterConfig {
         cluster: gossip.cluster.clone(),
@@ -335,6 +367,7 @@ async fn join(config: &Config, limiter: &Limiter, admin: &TcpListener) -> Result
         first_window: gossip.first_window,
         ..ClusterConfig::new(seeds(gossip)?)
     };
+
     let joined = startup::join(limiter, cluster, Some(admin)).await;
     Ok(Some(Arc::new(joined.map_err(StartError::Join)?)))
 }
@@ -373,6 +406,7 @@ fn announce(
         "gossip": cluster.map(|cluster| cluster.local_addr().to_string()),
         "replica": status.replica.to_string(),
     });
+
     if has_tls {
         line["tls"] = true.into();
     }
@@ -382,7 +416,9 @@ fn announce(
     if let Some(metrics) = metrics {
         line["rls"]["metrics"] = address(metrics)?.into();
     }
+
     tracing::info!(event = "started", node = status.node, version = VERSION, "started as replica {}", status.replica);
+
     // Standard output may be a full pipe, which must not keep the pod from serving.
     let (printed, is_printed) = std::sync::mpsc::channel();
     std::thread::Builder::new().name("announce".into()).spawn(move || {

@@ -79,8 +79,7 @@ impl Pod {
         C: Fn(Timeouts) -> Client + Send + Sync + 'static,
     {
         let callers = Some(&self.proxy.callers);
-        let files =
-            watched_files::files(&config, self.cluster.as_ref(), &self.credentials, callers, [None, None], None);
+        let files = watched_files::files(&config, self.cluster.as_ref(), &self.credentials, callers, None, None, None);
         let reload = Reload::new(self, config, source, Box::new(move |deployment| client(deployment.timeouts)));
         move || {
             files.reload_blocking();
@@ -106,6 +105,7 @@ impl Reload {
                 signal = hangup.recv() => signal.is_some(),
                 () = tokio::time::sleep(POLL_INTERVAL) => false,
             };
+
             if forced {
                 files.reload().await;
             }
@@ -121,8 +121,7 @@ impl Reload {
     /// Reloads the configuration if one of its files has changed, or unconditionally if `forced` (SIGHUP).
     fn check(&self, forced: bool) {
         let mut state = self.state.lock().ignore_poison();
-        let file = self.source.file();
-        let Some(file) = file else {
+        let Some(file) = self.source.file() else {
             if forced {
                 tracing::warn!(
                     event = "config_without_file",
@@ -132,6 +131,7 @@ impl Reload {
             }
             return;
         };
+
         let name = file.display().to_string();
         let stamps: Vec<_> = state.seen.iter().map(|(path, _)| (path.clone(), stamp_of(path))).collect();
         let is_same = stamps == state.seen && state.refused.is_none();
@@ -140,11 +140,13 @@ impl Reload {
         if !forced && (is_same || is_pipe) {
             return;
         }
+
         state.seen = stamps;
         let applied = self.apply(&mut state);
         let refused = applied.as_ref().err().map(ToString::to_string);
         let is_known = refused.is_some() && refused == state.refused;
         state.refused = refused;
+
         // The log line comes last, so that the status and the metrics already agree with it.
         match applied {
             Err(_) if is_known && !forced => {}
@@ -178,11 +180,13 @@ impl Reload {
         if let Some(error) = tls_errors(&config).into_iter().find(|error| !known.contains(error)) {
             return Err(error.clone().into());
         }
+
         let limiter = self.limiter.reconfigure(builder(&config.deployments))?;
         let State { running, seen, clients, .. } = state;
         self.proxy
             .set_deployments(&config.deployments, &limiter, |deployment| clients.get(deployment, &self.client))?;
         clients.retain(&config.deployments);
+
         clients::log_egress(&running.proxy, &running.deployments, &config.deployments);
         for remark in config.remarks.iter().filter(|remark| !running.remarks.contains(remark)) {
             tracing::warn!(event = "config_remark", "{remark}");
@@ -196,6 +200,7 @@ impl Reload {
                 fixed.join(", ")
             );
         }
+
         let changes = changes(&running.deployments, &config.deployments, &limiter);
         self.admin.set_limiter(limiter);
         running.deployments = config.deployments;
@@ -225,13 +230,17 @@ fn changes(before: &[Arc<Deployment>], after: &[Arc<Deployment>], limiter: &Limi
     for deployment in before.iter().filter(|deployment| known.contains_key(deployment.id.as_str())) {
         lines.push(format!("{} removed", deployment.id));
     }
+
     let now = limiter.now();
     for limit in limiter.status().limits {
         for switch in &limit.switches {
             let mut line =
                 format!("the limit of {} changes to {} in {:?}", limit.name, switch.to, switch.at.since(now));
             let is_amount = switch.from.is_some_and(|from| from.with_amount(switch.to.amount()) == switch.to);
-            if is_amount && is_recounted(switch.to) && limiter.with_ledger(|it, _| it.lost_pods()) != LostPods::Keep {
+            if is_amount
+                && is_recounted(switch.to)
+                && limiter.with_ledger(|ledger, _| ledger.lost_pods()) != LostPods::Keep
+            {
                 line += " at the latest, and normally as soon as every pod has that amount";
             }
             if lines.last() != Some(&line) {
@@ -239,60 +248,65 @@ fn changes(before: &[Arc<Deployment>], after: &[Arc<Deployment>], limiter: &Limi
             }
         }
     }
+
     (!lines.is_empty()).then(|| lines.join(", "))
 }
 
 /// Returns the fields that have changed and need a restart.
 fn needs_restart(running: &Config, read: &Config) -> Vec<&'static str> {
-    let a = &running.gossip;
-    let b = &read.gossip;
-    let p = &running.proxy;
-    let q = &read.proxy;
-    let e = running.rls.as_ref();
-    let f = read.rls.as_ref();
+    let old_gossip = &running.gossip;
+    let new_gossip = &read.gossip;
+    let old_proxy = &running.proxy;
+    let new_proxy = &read.proxy;
+    let old_rls = running.rls.as_ref();
+    let new_rls = read.rls.as_ref();
+
     let parts = [
         ("preset", running.preset != read.preset),
         ("node.name", running.node != read.node),
         ("node.state_dir", running.state_dir != read.state_dir),
         ("node.clock_ahead", running.clock_ahead != read.clock_ahead),
-        ("node.max_callers", p.max_callers != q.max_callers),
-        ("gossip.cluster", a.cluster != b.cluster),
-        ("gossip.listen", a.listen != b.listen),
-        ("gossip.advertise", a.advertise != b.advertise),
-        ("gossip.seeds", a.seeds != b.seeds),
-        ("gossip.pods", a.pods != b.pods),
-        ("gossip.interval", a.interval != b.interval),
-        ("gossip.key_file", a.key_file != b.key_file),
-        ("gossip.insecure", a.insecure != b.insecure),
-        ("gossip.absent_for", a.absent_for != b.absent_for),
-        ("gossip.lost_pods", a.lost_pods != b.lost_pods),
-        ("gossip.on_silence", a.on_silence != b.on_silence),
-        ("gossip.patience", a.patience != b.patience),
-        ("gossip.first_window", a.first_window != b.first_window),
-        ("proxy.listen", p.listen != q.listen),
-        ("proxy.credentials_file", p.credentials_file != q.credentials_file),
-        ("proxy.callers_file", p.callers_file != q.callers_file),
-        ("proxy.tls", p.tls.as_ref().map(|tls| &tls.pair) != q.tls.as_ref().map(|tls| &tls.pair)),
-        ("proxy.upstream_ca", p.upstream_ca != q.upstream_ca),
-        ("proxy.forward_proxy", p.network.is_direct != q.network.is_direct),
-        ("proxy.cors_origins", p.cors_origins != q.cors_origins),
-        ("proxy.uncharged", p.uncharged != q.uncharged),
-        ("proxy.usage_log", p.usage_log != q.usage_log),
-        ("proxy.max_body", p.max_body != q.max_body),
-        ("proxy.max_bodies", p.max_bodies != q.max_bodies),
-        ("proxy timeouts or size limits", p.bounds != q.bounds),
-        ("proxy.linger", p.linger != q.linger),
-        ("proxy.drain", p.drain != q.drain),
+        ("node.max_callers", old_proxy.max_callers != new_proxy.max_callers),
+        ("gossip.cluster", old_gossip.cluster != new_gossip.cluster),
+        ("gossip.listen", old_gossip.listen != new_gossip.listen),
+        ("gossip.advertise", old_gossip.advertise != new_gossip.advertise),
+        ("gossip.seeds", old_gossip.seeds != new_gossip.seeds),
+        ("gossip.pods", old_gossip.pods != new_gossip.pods),
+        ("gossip.interval", old_gossip.interval != new_gossip.interval),
+        ("gossip.key_file", old_gossip.key_file != new_gossip.key_file),
+        ("gossip.insecure", old_gossip.insecure != new_gossip.insecure),
+        ("gossip.absent_for", old_gossip.absent_for != new_gossip.absent_for),
+        ("gossip.lost_pods", old_gossip.lost_pods != new_gossip.lost_pods),
+        ("gossip.on_silence", old_gossip.on_silence != new_gossip.on_silence),
+        ("gossip.patience", old_gossip.patience != new_gossip.patience),
+        ("gossip.first_window", old_gossip.first_window != new_gossip.first_window),
+        ("proxy.listen", old_proxy.listen != new_proxy.listen),
+        ("proxy.credentials_file", old_proxy.credentials_file != new_proxy.credentials_file),
+        ("proxy.callers_file", old_proxy.callers_file != new_proxy.callers_file),
+        ("proxy.tls", old_proxy.tls.as_ref().map(|tls| &tls.pair) != new_proxy.tls.as_ref().map(|tls| &tls.pair)),
+        ("proxy.upstream_ca", old_proxy.upstream_ca != new_proxy.upstream_ca),
+        ("proxy.forward_proxy", old_proxy.network.is_direct != new_proxy.network.is_direct),
+        ("proxy.cors_origins", old_proxy.cors_origins != new_proxy.cors_origins),
+        ("proxy.uncharged", old_proxy.uncharged != new_proxy.uncharged),
+        ("proxy.usage_log", old_proxy.usage_log != new_proxy.usage_log),
+        ("proxy.max_body", old_proxy.max_body != new_proxy.max_body),
+        ("proxy.max_bodies", old_proxy.max_bodies != new_proxy.max_bodies),
+        ("proxy timeouts or size limits", old_proxy.bounds != new_proxy.bounds),
+        ("proxy.linger", old_proxy.linger != new_proxy.linger),
+        ("proxy.drain", old_proxy.drain != new_proxy.drain),
         ("proxy.upstream_http", running.proxy.network.is_http1 != read.proxy.network.is_http1),
         ("admin.listen", running.admin != read.admin),
         ("admin.credentials_file", running.admin_credentials_file != read.admin_credentials_file),
-        ("rls.listen", e.map(|rls| rls.grpc) != f.map(|rls| rls.grpc)),
-        ("rls.http", e.map(|rls| rls.http) != f.map(|rls| rls.http)),
-        ("rls.rules", e.map(|rls| &rls.path) != f.map(|rls| &rls.path)),
-        ("rls.domains", e.map(|rls| &rls.response_options) != f.map(|rls| &rls.response_options)),
-        ("general_settings.master_key", p.fixed_credentials != q.fixed_credentials),
+        ("rls.listen", old_rls.map(|rls| rls.grpc) != new_rls.map(|rls| rls.grpc)),
+        ("rls.http", old_rls.map(|rls| rls.http) != new_rls.map(|rls| rls.http)),
+        ("rls.rules", old_rls.map(|rls| &rls.path) != new_rls.map(|rls| &rls.path)),
+        ("rls.domains", old_rls.map(|rls| &rls.response_options) != new_rls.map(|rls| &rls.response_options)),
+        ("general_settings.master_key", old_proxy.fixed_credentials != new_proxy.fixed_credentials),
     ];
-    let variables = ("the proxy variables, SSL_CERT_FILE or SSL_CERT_DIR", !p.network.has_same_variables(&q.network));
+    let variables = (
+        "the proxy variables, SSL_CERT_FILE or SSL_CERT_DIR",
+        !old_proxy.network.has_same_variables(&new_proxy.network),
+    );
     parts.into_iter().chain([variables]).filter(|(_, differs)| *differs).map(|(name, _)| name).collect()
 }
 

@@ -59,6 +59,7 @@ impl Scrape {
         if self.export.as_ref().is_some_and(|export| export.listen.is_none() && export.path == path) {
             return Some(self.respond(Format::Classic, true));
         }
+
         let format = if accepts_openmetrics(request.headers()) { Format::OpenMetrics } else { Format::Classic };
         (path == "/metrics").then(|| self.respond(format, false))
     }
@@ -69,6 +70,7 @@ impl Scrape {
             Format::Classic => (CLASSIC_TEXT, classic(&own)),
             Format::OpenMetrics => (OPENMETRICS_TEXT, own),
         };
+
         // quotum's metrics come last, because they include OpenMetrics' `# EOF` line.
         let text = self.service.metrics.render(format, with_values) + own.as_str();
         ([(header::CONTENT_TYPE, content_type)], text).into_response()

@@ -12,7 +12,10 @@ pub(super) struct SettingsVersions {
 
 /// The version that a request uses.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct SettingsVersion<'a>(&'a SettingsVersions, u64);
+pub(super) struct SettingsVersion<'a> {
+    versions: &'a SettingsVersions,
+    number: u64,
+}
 
 impl SettingsVersions {
     /// Call this after storing new settings.
@@ -23,18 +26,19 @@ impl SettingsVersions {
 
     /// Call this before reading the settings.
     pub(super) fn latest(&self) -> SettingsVersion<'_> {
-        SettingsVersion(self, self.latest.load(Ordering::SeqCst))
+        SettingsVersion { versions: self, number: self.latest.load(Ordering::SeqCst) }
     }
 }
 
 impl SettingsVersion<'_> {
     pub(super) fn is_outdated(self) -> bool {
-        self.0.latest.load(Ordering::SeqCst) != self.1
+        self.versions.latest.load(Ordering::SeqCst) != self.number
     }
 
     pub(super) async fn outdated(self) {
         loop {
-            let changed = self.0.changed.notified();
+            // Registered before the check, so that a reload between the two is not missed.
+            let changed = self.versions.changed.notified();
             if self.is_outdated() {
                 return;
             }

@@ -2,6 +2,7 @@
 //! `pod::reread` decides when they are read.
 
 use std::cell::RefCell;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::auth::callers::Callers;
@@ -20,13 +21,15 @@ pub(super) fn files(
     cluster: Option<&Arc<Cluster>>,
     credentials: &Arc<Credentials>,
     callers: Option<&Arc<Callers>>,
-    [tls, rls_tls]: [Option<&Arc<Tls>>; 2],
+    tls: Option<&Arc<Tls>>,
+    rls_tls: Option<&Arc<Tls>>,
     rls: Option<&Arc<Service>>,
 ) -> Arc<Files> {
     let mut all = Vec::new();
     if let (Some(path), Some(cluster)) = (&config.gossip.key_file, cluster) {
         all.push(Reread::key_file(path.clone(), cluster));
     }
+
     if let Some(path) = config.proxy.credentials_file.clone() {
         let read = path.clone();
         let credentials = credentials.clone();
@@ -40,54 +43,24 @@ pub(super) fn files(
             },
         ));
     }
+
     if let (Some(path), Some(callers)) = (config.proxy.callers_file.clone(), callers.cloned()) {
-        let read = path.clone();
-        // Warnings about the file at startup were already logged with the configuration's warnings.
-        let of_models = config.proxy.callers.model_warnings(&path, config.deployments.iter().map(|it| &**it));
-        let logged = RefCell::new([config.proxy.callers.warnings(&path), of_models].concat());
-        let priced = callers.clone();
-        all.push(Reread::of(
-            "callers file",
-            // A file that was rejected for a missing price is tried again when that price has been added.
-            move || {
-                let deployments = priced.deployments();
-                let unpriced = deployments.iter().filter(|it| it.dollars.lacks_price()).map(|it| it.id.clone());
-                let file = secret_files::read(&read)?;
-                let may_have_budgets = file.windows(3).any(|word| word.eq_ignore_ascii_case(b"usd"));
-                Ok((file, Vec::from_iter(unpriced.filter(|_| may_have_budgets))))
-            },
-            move |(found, _)| {
-                let new = config::read_callers(&path, &found)?;
-                let deployments = callers.deployments();
-                let is_limited = new.budgets_apply(deployments.iter().map(|deployment| &**deployment));
-                if let Some(unpriced) = deployments.iter().find(|it| it.dollars.lacks_price() && is_limited(it)) {
-                    let id = &unpriced.id;
-                    let why = format!(
-                        "has a dollar limit, but the deployment `{id}` has no price. Give it a `price`, or set \
-                         prices_file"
-                    );
-                    return Err(FileError::unusable(&path, why));
-                }
-                callers.replace(&new).map_err(|error| FileError::unusable(&path, error.to_string()))?;
-                let of_models = new.model_warnings(&path, deployments.iter().map(|it| &**it));
-                let before = logged.replace([new.warnings(&path), of_models].concat());
-                for warning in logged.borrow().iter().filter(|warning| !before.contains(warning)) {
-                    tracing::warn!(event = "config_remark", "{warning}");
-                }
-                Ok(())
-            },
-        ));
+        all.push(callers_file(config, path, callers));
     }
+
     let rls_files = config.rls.as_ref().and_then(|rls| Some(rls.grpc_tls.clone()?.tls));
     for (files, tls) in [(config.proxy.tls.clone(), tls), (rls_files, rls_tls)] {
         if let (Some(TlsFiles { pair, .. }), Some(tls)) = (files, tls.cloned()) {
             all.push(certificate(pair, tls));
         }
     }
+
     if let (Some(settings), Some(service)) = (&config.rls, rls.cloned())
         && settings.xds.is_none()
     {
-        let (path, selection, merges) = (settings.path.clone(), settings.selection, settings.merges);
+        let path = settings.path.clone();
+        let selection = settings.selection;
+        let merges = settings.merges;
         let read = path.clone();
         all.push(Reread::of(
             "rules of the rate limit service",
@@ -99,7 +72,52 @@ pub(super) fn files(
             },
         ));
     }
+
     Files::new(all, log)
+}
+
+/// Returns a watcher that applies a changed callers file, and logs its new warnings.
+fn callers_file(config: &Config, path: PathBuf, callers: Arc<Callers>) -> Reread {
+    // Warnings about the file at startup were already logged with the configuration's warnings.
+    let of_models = config.proxy.callers.model_warnings(&path, config.deployments.iter().map(Arc::as_ref));
+    let logged = RefCell::new([config.proxy.callers.warnings(&path), of_models].concat());
+
+    let read = path.clone();
+    let priced = callers.clone();
+    Reread::of(
+        "callers file",
+        // A file that was rejected for a missing price is tried again when that price has been added.
+        move || {
+            let deployments = priced.deployments();
+            let file = secret_files::read(&read)?;
+            let may_have_budgets = file.windows(3).any(|word| word.eq_ignore_ascii_case(b"usd"));
+            let unpriced = deployments.iter().filter(|deployment| may_have_budgets && deployment.dollars.lacks_price());
+            Ok((file, Vec::from_iter(unpriced.map(|deployment| deployment.id.clone()))))
+        },
+        move |(found, _)| {
+            let new = config::read_callers(&path, &found)?;
+            let deployments = callers.deployments();
+            let is_limited = new.budgets_apply(deployments.iter().map(|deployment| &**deployment));
+            if let Some(unpriced) =
+                deployments.iter().find(|deployment| deployment.dollars.lacks_price() && is_limited(deployment))
+            {
+                let id = &unpriced.id;
+                let why = format!(
+                    "has a dollar limit, but the deployment `{id}` has no price. Give it a `price`, or set \
+                     prices_file"
+                );
+                return Err(FileError::unusable(&path, why));
+            }
+            callers.replace(&new).map_err(|error| FileError::unusable(&path, error.to_string()))?;
+
+            let of_models = new.model_warnings(&path, deployments.iter().map(Arc::as_ref));
+            let before = logged.replace([new.warnings(&path), of_models].concat());
+            for warning in logged.borrow().iter().filter(|warning| !before.contains(warning)) {
+                tracing::warn!(event = "config_remark", "{warning}");
+            }
+            Ok(())
+        },
+    )
 }
 
 /// Returns a watcher that applies a changed certificate to new connections.

@@ -39,7 +39,11 @@ pub(in crate::server) struct BodyMemory {
 }
 
 /// A lease's tenant and sequence number. Newer leases have higher numbers.
-type Key = (Tenant, u64);
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Key {
+    tenant: Tenant,
+    number: u64,
+}
 
 #[derive(Debug, Default)]
 struct State {
@@ -78,7 +82,7 @@ impl BodyMemory {
     /// Returns an empty lease. `evicted` is notified if the request must be aborted to free capacity for another
     /// tenant.
     pub(in crate::server) fn lease(self: &Arc<Self>, tenant: Tenant, evicted: Arc<Notify>) -> Lease {
-        let key = (tenant, self.next_id.fetch_add(1, Ordering::Relaxed));
+        let key = Key { tenant, number: self.next_id.fetch_add(1, Ordering::Relaxed) };
         Lease { budget: Arc::clone(self), key, used: 0, evicted }
     }
 
@@ -97,20 +101,25 @@ impl Lease {
     /// Grows the lease to `amount`, capped at the capacity. Waits until any evicted requests have released their
     /// leases.
     pub(in crate::server) async fn grow_to(&mut self, amount: usize) -> Result<(), Full> {
-        let (budget, amount) = (&*self.budget, amount.min(self.budget.capacity));
+        let budget = &*self.budget;
+        let amount = amount.min(budget.capacity);
         if amount <= self.used {
             return Ok(());
         }
+
         let mut is_promised = false;
         loop {
             let released = {
                 let mut state = budget.state();
+                // The lease has been evicted.
                 if (is_promised || self.used > 0) && !state.leases.contains_key(&self.key) {
                     return Err(Full);
                 }
-                if !std::mem::replace(&mut is_promised, true) {
+                if !is_promised {
+                    is_promised = true;
                     state.promise(self.key, Entry { amount, evicted: self.evicted.clone() }, budget.capacity)?;
                 }
+
                 if amount - self.used <= budget.capacity - state.used {
                     state.used += amount - self.used;
                     self.used = amount;
@@ -128,9 +137,10 @@ impl Drop for Lease {
         let mut state = self.budget.state();
         state.remove(self.key);
         state.used -= self.used;
-        if !state.tenants.contains_key(&self.key.0) {
-            state.turns.remove(&self.key.0);
+        if !state.tenants.contains_key(&self.key.tenant) {
+            state.turns.remove(&self.key.tenant);
         }
+
         drop(state);
         self.budget.released.notify_waiters();
     }
@@ -139,8 +149,11 @@ impl Drop for Lease {
 impl State {
     /// Replaces a lease's entry with a larger one, evicting other leases if needed. On error, nothing is changed.
     fn promise(&mut self, key: Key, entry: Entry, capacity: usize) -> Result<(), Full> {
-        let (tenant, amount) = (key.0, entry.amount);
+        let tenant = key.tenant;
+        let amount = entry.amount;
         let mut removed: Vec<(Key, Entry)> = self.remove(key).map(|before| (key, before)).into_iter().collect();
+
+        // Only the heaviest tenant must leave the headroom free.
         let mut fits = self.promised.saturating_add(amount) <= capacity - capacity / HEADROOM
             || !self.tenants.contains_key(&tenant)
             || self.victim(tenant, amount).is_some();
@@ -149,11 +162,17 @@ impl State {
             fits = victim.is_some();
             removed.extend(victim);
         }
+
         if !fits {
-            removed.into_iter().for_each(|(key, entry)| self.insert(key, entry));
+            for (key, entry) in removed {
+                self.insert(key, entry);
+            }
             return Err(Full);
         }
-        removed.iter().filter(|(victim, _)| *victim != key).for_each(|(_, entry)| entry.evicted.notify_one());
+
+        for (_, victim) in removed.iter().filter(|(other, _)| *other != key) {
+            victim.evicted.notify_one();
+        }
         self.insert(key, entry);
         Ok(())
     }
@@ -166,26 +185,30 @@ impl State {
             self.tenants.range(users).max_by_key(|(_, held)| **held)
         };
         let exceeds = |held: usize, own: Option<&usize>| held > amount.saturating_add(own.copied().unwrap_or(0));
+
         let (credential, held) = self.credentials.iter().max_by_key(|(_, held)| **held)?;
-        let (victim, _) = match exceeds(*held, self.credentials.get(&tenant.credential)) {
-            true => heaviest_user(*credential)?,
-            false => heaviest_user(tenant.credential).filter(|(_, held)| exceeds(**held, self.tenants.get(&tenant)))?,
+        let (victim, _) = if exceeds(*held, self.credentials.get(&tenant.credential)) {
+            heaviest_user(*credential)?
+        } else {
+            heaviest_user(tenant.credential).filter(|(_, held)| exceeds(**held, self.tenants.get(&tenant)))?
         };
-        self.leases.range((*victim, 0)..=(*victim, u64::MAX)).next_back().map(|(key, _)| *key)
+
+        let leases = Key { tenant: *victim, number: 0 }..=Key { tenant: *victim, number: u64::MAX };
+        self.leases.range(leases).next_back().map(|(key, _)| *key)
     }
 
     fn insert(&mut self, key: Key, entry: Entry) {
         self.promised += entry.amount;
-        *self.credentials.entry(key.0.credential).or_default() += entry.amount;
-        *self.tenants.entry(key.0).or_default() += entry.amount;
+        *self.credentials.entry(key.tenant.credential).or_default() += entry.amount;
+        *self.tenants.entry(key.tenant).or_default() += entry.amount;
         self.leases.insert(key, entry);
     }
 
     fn remove(&mut self, key: Key) -> Option<Entry> {
         let entry = self.leases.remove(&key)?;
         self.promised -= entry.amount;
-        subtract(&mut self.credentials, key.0.credential, entry.amount);
-        subtract(&mut self.tenants, key.0, entry.amount);
+        subtract(&mut self.credentials, key.tenant.credential, entry.amount);
+        subtract(&mut self.tenants, key.tenant, entry.amount);
         Some(entry)
     }
 }
@@ -249,7 +272,7 @@ mod tests {
         let mut growing = pin!(light.grow_to(100));
         assert!(poll(growing.as_mut()).is_pending());
         assert_eq!(end_evicted(&mut heavy), 9);
-        assert_eq!(heavy.last().unwrap().key.1, 53);
+        assert_eq!(heavy.last().unwrap().key.number, 53);
         assert!(fill(&budget, |_| (1, 0)).is_empty(), "the freed capacity is promised to the waiting lease");
         assert_eq!(poll(growing), Poll::Ready(Ok(())));
     }

@@ -55,6 +55,7 @@ impl Buffer {
                 self.heap.extend_from_slice(chunk);
                 return Ok(());
             }
+
             // Only the pages that are written take memory.
             let mut map = MmapOptions::new().len(self.max_len.max(length)).no_reserve_swap().map_anon()?;
             #[cfg(target_os = "linux")]
@@ -64,6 +65,7 @@ impl Buffer {
             map[..heap.len()].copy_from_slice(&heap);
             self.mapped = Some((map, heap.len()));
         }
+
         if let Some((map, filled)) = &mut self.mapped {
             map.get_mut(*filled..*filled + chunk.len()).ok_or(io::ErrorKind::InvalidData)?.copy_from_slice(chunk);
             *filled += chunk.len();

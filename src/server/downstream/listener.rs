@@ -16,6 +16,7 @@ use tokio::time::Instant;
 pub use super::socket::Stream;
 
 use super::connection::{self, Endpoints, ListenerConfig, stopped};
+use super::offload::offload_large;
 use super::socket::try_write;
 use crate::config::Listen;
 use crate::log_throttle::LogThrottle;
@@ -104,10 +105,11 @@ pub(in crate::server) async fn serve(
     config: ListenerConfig,
     mut stop: watch::Receiver<bool>,
 ) -> io::Result<()> {
-    let endpoints = config.threads.offload_large(endpoints.into());
+    let endpoints = offload_large(&config.threads, endpoints.into());
     let config = Arc::new(config);
     let mut connections = JoinSet::new();
     let mut throttle = LogThrottle::default();
+
     loop {
         tokio::select! {
             biased;
@@ -147,6 +149,7 @@ pub(in crate::server) async fn serve(
             }
         }
     }
+
     drop(listener);
     while connections.join_next().await.is_some() {}
     Ok(())

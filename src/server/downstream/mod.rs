@@ -4,6 +4,7 @@ pub(super) mod body_memory;
 pub(super) mod buffer;
 pub(super) mod connection;
 pub mod listener;
+mod offload;
 pub(super) mod request_body;
 pub(super) mod socket;
 pub(super) mod tls;

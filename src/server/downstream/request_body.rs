@@ -87,7 +87,9 @@ impl BodyReader {
         if body.is_end_stream() || head.headers.contains_key(header::EXPECT) {
             return response;
         }
-        let (max_bytes, is_http1) = (self.max_body.saturating_mul(2), head.version < Version::HTTP_2);
+
+        let max_bytes = self.max_body.saturating_mul(2);
+        let is_http1 = head.version < Version::HTTP_2;
         let status = response.status();
         if status == StatusCode::SERVICE_UNAVAILABLE || (is_http1 && status == StatusCode::PAYLOAD_TOO_LARGE) {
             tokio::spawn(timeout(self.wait_timeout, drain(body, max_bytes, DRAIN_IDLE)));
@@ -110,6 +112,7 @@ impl BodyReader {
             let message = format!("The request body exceeds this proxy's limit of {} bytes.", self.max_body);
             return Err(Refusal::invalid(StatusCode::PAYLOAD_TOO_LARGE, message, None, Some("request_too_large")));
         }
+
         let read_buffer = if length > MAX_INLINE { length.min(READ_BUFFER) } else { 0 };
         // Capped, so that a budget of twice `max_body` holds two such bodies.
         self.charge(lease, length.saturating_add(read_buffer).min(self.max_body)).await
@@ -131,6 +134,7 @@ impl Ticket<'_> {
         if let Some(encoding) = encoding(&head.headers) {
             return Err(refusal::unsupported_encoding(encoding));
         }
+
         let read = tokio::select! {
             biased;
             received = self.receive(head, body) => Ok(received?),
@@ -146,9 +150,11 @@ impl Ticket<'_> {
         let exact = body.size_hint().exact();
         let declared_len = exact.or_else(|| head.headers.get(header::CONTENT_LENGTH)?.to_str().ok()?.parse().ok());
         let declared_len = usize::try_from(declared_len.unwrap_or(0)).unwrap_or(usize::MAX);
+
         let mut lease = reader.memory.lease(self.tenant, self.evicted.clone());
         reader.charge_body(&mut lease, declared_len).await?;
         let mut buffer = Buffer::new(declared_len, if exact.is_some() { declared_len } else { reader.max_body }, lease);
+
         while let Some(frame) = body.frame().await {
             let Ok(chunk) = frame.map_err(|error| broken(&error))?.into_data() else { continue };
             let length = buffer.bytes().len() + chunk.len();
@@ -169,6 +175,7 @@ impl Ticket<'_> {
         if slot.grow_to(1).await.is_ok() {
             evicted.notified().await;
         }
+
         let message = "This caller has too many unfinished uploads or queued requests on this pod \
              (proxy.max_connections). Send fewer requests at a time, or try again.";
         let mut refusal = unavailable(message, "too_many_connections");
@@ -195,6 +202,7 @@ impl Ticket<'_> {
         if outline.len() <= 2 * MAX_INLINE {
             return Ok(None);
         }
+
         let mut lease = self.reader.memory.lease(self.tenant, self.evicted.clone());
         Box::pin(self.reader.charge(&mut lease, outline.len() * OUTLINE_COPIES)).await?;
         Ok(Some(lease))

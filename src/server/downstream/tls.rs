@@ -85,8 +85,10 @@ impl Tls {
             discard_pending(&mut io);
             return Err(io::Error::other("the client did not start a TLS handshake"));
         }
+
         let config = self.config.read().ignore_poison().clone();
         let stream = TlsAcceptor::from(config).accept(io).await?;
+
         if let Some(name) = &self.client_name {
             let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
             let parsed = certificate.ok_or(Error::NoCertificatesPresented).and_then(ParsedCertificate::try_from);
@@ -119,6 +121,7 @@ fn server(certified: Arc<CertifiedKey>, authorities: &[CertificateDer<'static>])
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots(authorities)?), provider).build();
         builder.with_client_cert_verifier(verifier.map_err(|error| Error::General(error.to_string()))?)
     };
+
     let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(certified)));
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(Arc::new(config))
@@ -126,7 +129,9 @@ fn server(certified: Arc<CertifiedKey>, authorities: &[CertificateDer<'static>])
 
 fn roots(authorities: &[CertificateDer<'static>]) -> Result<RootCertStore, Error> {
     let mut roots = RootCertStore::empty();
-    authorities.iter().try_for_each(|authority| roots.add(authority.clone()))?;
+    for authority in authorities {
+        roots.add(authority.clone())?;
+    }
     Ok(roots)
 }
 
@@ -142,10 +147,12 @@ pub(in crate::server) fn client_config(
     #[allow(deprecated)] // ring has no post-quantum key exchange, but builds with only a C compiler.
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
-    let roots = match authorities.is_empty() {
-        true => RootCertStore { roots: webpki_roots::TLS_SERVER_ROOTS.to_vec() },
-        false => roots(authorities)?,
+    let roots = if authorities.is_empty() {
+        RootCertStore { roots: webpki_roots::TLS_SERVER_ROOTS.to_vec() }
+    } else {
+        roots(authorities)?
     };
+
     let builder = builder.with_root_certificates(roots);
     Ok(match own {
         Some(own) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own))),

@@ -6,21 +6,12 @@
 use std::io;
 use std::sync::Arc;
 
-use axum::http::StatusCode;
-use axum::response::IntoResponse;
-use http_body::Body;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
-use tokio::task::JoinSet;
-
-use super::connection::Endpoints;
 
 /// Maximum number of threads. Each has its own connections to every upstream, and a pod without a CPU limit sees all
 /// cores of its node.
 const MAX_THREADS: usize = 16;
-
-/// Largest body that is handled on a worker thread. Parsing this much ordinary text takes less than a millisecond.
-const LARGE: u64 = 256 << 10;
 
 /// The worker threads of a port. If there are none, connections are served on the runtime that accepts them.
 #[derive(Clone, Debug, Default)]
@@ -45,25 +36,9 @@ impl Threads {
         self.0.iter().min_by_key(|thread| Arc::strong_count(thread)).cloned()
     }
 
-    /// Wraps `endpoints` so that requests with a large or unknown body size run on the current (shared) runtime, where
-    /// they do not block a worker's other connections.
-    pub(in crate::server) fn offload_large(&self, endpoints: Endpoints) -> Endpoints {
-        if self.0.is_empty() {
-            return endpoints;
-        }
-        let shared = Handle::current();
-        Endpoints::new(move |request, from| {
-            if request.body().size_hint().upper().is_some_and(|bytes| bytes <= LARGE) {
-                return endpoints.call(request, from);
-            }
-            // Dropping the set aborts the task, so the request is cancelled when the caller disconnects.
-            let mut task = JoinSet::new();
-            task.spawn_on(endpoints.call(request, from), &shared);
-            Box::pin(async move {
-                let response = task.join_next().await.and_then(Result::ok);
-                response.unwrap_or_else(|| StatusCode::INTERNAL_SERVER_ERROR.into_response())
-            })
-        })
+    /// Returns whether connections are served on the runtime that accepts them.
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
 }
 
@@ -76,6 +51,7 @@ impl Thread {
         std::thread::Builder::new()
             .name("quotum-proxy".into())
             .spawn(|| given.blocking_recv().and_then(|runtime| runtime.block_on(ended)))?;
+
         let runtime = Builder::new_current_thread().enable_all().build()?;
         runtime.spawn(crate::limiter::WakeBatch);
         let thread = Self { runtime: runtime.handle().clone(), _runs: runs };
@@ -89,19 +65,7 @@ impl Thread {
 mod tests {
     use std::future::pending;
 
-    use axum::body::{Body, Bytes, to_bytes};
-    use axum::extract::Request;
-    use tokio::sync::mpsc;
-
     use super::*;
-
-    fn send(endpoints: &Endpoints, body: Body) -> impl Future<Output = axum::response::Response> + use<> {
-        endpoints.call(Request::new(body), ([127, 0, 0, 1], 1).into())
-    }
-
-    fn body_of(bytes: u64) -> Body {
-        vec![0; bytes as usize].into()
-    }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
     async fn connection_goes_to_least_busy_thread() {
@@ -119,34 +83,5 @@ mod tests {
         let endless = thread.runtime.spawn(pending::<()>());
         drop(thread);
         assert!(endless.await.unwrap_err().is_cancelled());
-    }
-
-    #[tokio::test]
-    async fn large_body_runs_on_shared_runtime() {
-        let threads = Threads::start().unwrap();
-        let endpoints = threads.offload_large(Endpoints::new(|_, _| {
-            Box::pin(async { std::thread::current().name().unwrap_or_default().to_owned().into_response() })
-        }));
-        let unknown = Body::from_stream(tokio_stream::once(io::Result::Ok(Bytes::new())));
-        for (body, is_own) in [(body_of(LARGE), true), (body_of(LARGE + 1), false), (unknown, false)] {
-            let response = threads.least_busy().unwrap().runtime.spawn(send(&endpoints, body)).await.unwrap();
-            assert_eq!(to_bytes(response.into_body(), 1_000).await.unwrap() == "quotum-proxy", is_own);
-        }
-    }
-
-    #[tokio::test]
-    async fn large_request_is_cancelled_on_disconnect() {
-        let (runs, mut running) = mpsc::unbounded_channel();
-        let endpoints = Threads::start().unwrap().offload_large(Endpoints::new(move |_, _| {
-            let runs = runs.clone();
-            Box::pin(async move {
-                runs.send(()).unwrap();
-                pending().await
-            })
-        }));
-        let asked = send(&endpoints, body_of(LARGE + 1));
-        assert_eq!(running.recv().await, Some(()));
-        drop((asked, endpoints));
-        assert_eq!(running.recv().await, None);
     }
 }

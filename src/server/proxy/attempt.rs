@@ -7,14 +7,16 @@ use std::time::Duration;
 
 use axum::http::{Response, StatusCode};
 
+use super::Proxy;
 use super::output_watch::OutputWatch;
-use super::{Head, Proxy};
+use super::routed::Routed;
 use crate::config::FailoverSettings;
+use crate::layer::Call;
 use crate::layer::admission::callers::CallerAdmission;
 use crate::layer::admission::selector::Bill;
 use crate::layer::parts::retry_after;
 use crate::layer::parts::{Charge, Ending, Prompts, Settle, Shortage, Spend};
-use crate::layer::{Call, Dialect};
+use crate::ledger::UsageSnapshot;
 use crate::server::auth::sender::Sender;
 use crate::server::records::trace::Trace;
 use crate::server::routing::backend::Backend;
@@ -22,14 +24,13 @@ use crate::server::routing::failover::AttemptOutcome;
 use crate::server::routing::health::{Epoch, Rule};
 use crate::server::routing::select::Granted;
 use crate::server::routing::weighted::Route;
-use crate::server::settings_version::SettingsVersion;
 use crate::server::upstream::Target;
 use crate::server::upstream::error::Failure;
 use crate::server::upstream::first_events;
 use crate::server::upstream::outcome::MAX_CONSECUTIVE_FAILURES;
 use crate::server::upstream::poll::Poller;
 use crate::server::upstream::rejection::{self, PeekedBody, RejectionCause};
-use crate::{MAX_PAUSE, Slot};
+use crate::{Claim, MAX_PAUSE, Permit, Slot};
 
 /// An upstream's response.
 pub(in crate::server) type UpstreamResponse = Response<PeekedBody>;
@@ -44,23 +45,24 @@ pub(super) const LOADING_PAUSE: Duration = Duration::from_secs(1);
 const ERROR_BODY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The request data that an attempt needs, whichever deployment it goes to.
-pub(in crate::server) struct Outgoing<'a> {
-    pub(in crate::server) head: &'a Head,
-    pub(in crate::server) call: &'a Call,
-    pub(in crate::server) prompts: &'a Prompts,
-    pub(in crate::server) to: Target<'a>,
+pub(super) struct Outgoing<'a> {
+    pub(super) routed: &'a Routed<'a>,
+    pub(super) prompts: &'a Prompts,
     /// The requested model, or the fallback that is being tried.
-    pub(in crate::server) model: &'a str,
-    /// Overrides the deployment's number of retries.
-    pub(in crate::server) retries: Option<u32>,
-    pub(in crate::server) has_fallbacks: bool,
-    pub(in crate::server) dialect: &'a dyn Dialect,
+    pub(super) model: &'a str,
     /// Whether another attempt could replace this one, so that a stream's opening events are held back.
-    pub(in crate::server) has_another_attempt: bool,
-    pub(in crate::server) sender: Sender,
-    pub(in crate::server) version: SettingsVersion<'a>,
+    pub(super) has_another_attempt: bool,
+    pub(super) sender: Sender,
     /// How long the request has been queued so far.
-    pub(in crate::server) waited: Duration,
+    pub(super) waited: Duration,
+}
+
+/// The state of a deployment just before a request is sent to it, against which the response is interpreted.
+struct Baseline {
+    epoch: Epoch,
+    usage: Option<UsageSnapshot>,
+    /// The request's own estimate.
+    claim: Claim,
 }
 
 /// The result of an attempt.
@@ -80,9 +82,32 @@ pub(in crate::server) struct Attempt {
 }
 
 impl Attempt {
+    pub(super) fn status(&self) -> Option<StatusCode> {
+        self.sent.as_ref().ok().map(Response::status)
+    }
+
+    /// Returns whether the upstream is still loading its model.
+    pub(super) fn is_loading(&self) -> bool {
+        self.why == Some(RejectionCause::Loading)
+    }
+
     /// Returns whether the request never reached a model, in which case the caller keeps its reservation.
     fn was_free(&self) -> bool {
-        self.outcome.is_unexecuted() && (self.sent.is_err() || self.why == Some(RejectionCause::Loading))
+        self.outcome.is_unexecuted() && (self.sent.is_err() || self.is_loading())
+    }
+
+    /// Settles the charge now if another attempt can follow. Otherwise the response settles it.
+    fn settle_before_next(&mut self, held: &CallerAdmission<'_>, has_fallbacks: bool) {
+        if self.was_free() {
+            held.end_attempt(&mut self.charge, Ending::Unsent);
+        } else if self.outcome.is_unexecuted() || self.outcome == AttemptOutcome::Rejected {
+            // The upstream may have counted the request.
+            held.end_attempt(&mut self.charge, Ending::Rejected);
+        } else if self.outcome == AttemptOutcome::Failed && (self.retries > 0 || has_fallbacks) {
+            // Tokens that may have been used stay charged. The rest is refunded, so that the next attempt can reserve
+            // it.
+            held.end_attempt(&mut self.charge, Ending::Failed);
+        }
     }
 }
 
@@ -90,7 +115,7 @@ impl Proxy {
     /// Makes one attempt. Returns `None`, with the deployment's reservation refunded, if the window ended or the
     /// settings changed before the request could be sent. `without_options` omits the `stream_options` that the proxy
     /// adds.
-    pub(in crate::server) async fn attempt(
+    pub(super) async fn attempt(
         &self,
         outgoing: &Outgoing<'_>,
         granted: Granted<'_>,
@@ -98,23 +123,18 @@ impl Proxy {
         without_options: bool,
     ) -> Option<Attempt> {
         // Borrowed, because copies would enlarge the future of every request.
-        let Outgoing { head, call, prompts, to, model, retries: own_retries, has_fallbacks, sender, waited, .. } =
-            outgoing;
-        let (route, served) = (granted.candidate, &*granted.candidate.to);
-        let plain =
-            (without_options || !served.supports_stream_options()).then(|| call.without_stream_options()).flatten();
+        let Routed { head, call, to, overrides, version, .. } = outgoing.routed;
+        let route = granted.candidate;
+        let served = &*route.to;
+
+        let omits_options = without_options || !served.supports_stream_options();
+        let plain = if omits_options { call.without_stream_options() } else { None };
         let sent_call = plain.as_ref().unwrap_or(call);
-        let mut charge =
-            Charge::new(granted.permit, served.limits.meter.clone(), self.telemetry.clone(), (sent_call, prompts));
+        let mut charge = self.open_charge(outgoing, served, sent_call, granted.permit, granted.spend);
         let claim = charge.estimate();
-        charge.attach_spend(granted.spend.or_else(|| {
-            let bill = Bill { payers: &[], model, path: to.path, bulk: to.bulk };
-            served.quote_without_budgets((call, prompts), bill).ok().map(Spend::new)
-        }));
-        if served.configured.is_cancellable {
-            charge.allow_cancellation();
-        }
-        let renamed = served.model_for(call, model);
+
+        // Connect.
+        let renamed = served.model_for(call, outgoing.model);
         let target = Target { model: renamed.as_deref().or(Some(&call.model)), ..*to };
         let prepared =
             served.upstream.prepare(target, &head.parts.headers, sent_call.body_for(renamed.as_deref())).await;
@@ -124,34 +144,29 @@ impl Proxy {
             route.health.connected();
         }
         // Last check before sending: a reservation whose window ended while connecting does not cover the request.
-        if prepared.is_ok() && (outgoing.version.is_outdated() || !held.is_in_time(&charge)) {
+        if prepared.is_ok() && (version.is_outdated() || !held.is_in_time(&charge)) {
             // The connection returns to the pool, where the next attempt finds it.
             return None;
         }
+
+        // Send.
         held.start_attempt(&mut charge);
-        // Token counting uses no tokens, and has no record.
-        let trace = Trace::of(&head.parts).filter(|_| !prompts.are_only_counted());
-        if let Some(trace) = trace {
-            trace.begin_attempt(&served.configured, Some(*model).filter(|model| *model != call.model), *waited);
-            if let Some(poller) = Poller::of(&served.upstream, *to, &head.parts.headers, &call.body) {
-                trace.set_poller(poller);
-            }
-            charge.attach_observer(trace.clone());
-        }
-        let epoch = route.health.epoch();
-        let mark = served.usage_snapshot();
+        let trace = begin_trace(outgoing, served, &mut charge);
+        let baseline = Baseline { epoch: route.health.epoch(), usage: served.usage_snapshot(), claim };
         let if_hung = cooldown_rule(&served.configured.failing, None, AttemptOutcome::Failed, false);
-        let mut watch = OutputWatch::new(route, &self.outcomes, sender.id, if_hung, prompts);
+        let mut watch = OutputWatch::new(route, &self.outcomes, outgoing.sender.id, if_hung, outgoing.prompts);
         let sent = match prepared {
             Ok(prepared) => served.upstream.send(prepared, &charge.written()).await,
             Err(failure) => Err(failure),
         };
+
+        // Read as much of the body as is needed to classify the response.
         let (mut sent, text) = match sent {
             Ok(answer)
                 if first_events::is_stream(&answer)
                     && (outgoing.has_another_attempt || first_events::has_delay(&answer)) =>
             {
-                let (answer, text) = Box::pin(first_events::hold(answer, outgoing.dialect)).await;
+                let (answer, text) = Box::pin(first_events::hold(answer, &**outgoing.routed.dialect)).await;
                 (Ok(answer), text)
             }
             Ok(answer) if served.should_read_body(answer.status()) => {
@@ -167,80 +182,158 @@ impl Proxy {
             }
             sent => (sent.map(rejection::unread), String::new()),
         };
-        sent.iter_mut().for_each(|answer| retry_after::copy_from_body(answer, &text));
-        let status = sent.as_ref().map(Response::status);
-        let is_success = status.is_ok_and(|status| status.is_success());
-        if status == Err(&Failure::Slow) {
-            watch.judge_silence();
+        if let Ok(answer) = &mut sent {
+            retry_after::copy_from_body(answer, &text);
         }
-        if !is_success {
-            watch.dismiss();
-        }
-        charge.observation().responded(status.ok().map(|status| status.as_u16()));
-        match (trace, &sent) {
-            (Some(trace), Ok(response)) => trace.set_upstream_status(response.status(), Some(response.headers())),
-            (Some(trace), Err(failure)) => trace.set_upstream_status(failure.status(), None),
-            (None, _) => {}
-        }
-        let why = status.ok().and_then(|status| RejectionCause::of(status, &text, to.path, sent_call));
+        report_start(&sent, &mut watch, &mut charge, trace);
+
+        // Classify.
+        let status = sent.as_ref().ok().map(Response::status);
+        let why = status.and_then(|status| RejectionCause::of(status, &text, to.path, sent_call));
         // Conclude that `stream_options` is unsupported only after a retry without it succeeds, because some upstreams
         // echo the whole request in every error. Azure rejects it only in requests with `data_sources`.
-        if without_options && is_success && !call.has("data_sources") {
+        if without_options && status.is_some_and(|status| status.is_success()) && !call.has("data_sources") {
             served.disable_stream_options();
         }
-        let outcome = match why {
-            Some(RejectionCause::UnusableAccount) => AttemptOutcome::of(Ok(StatusCode::PAYMENT_REQUIRED), true),
-            Some(RejectionCause::Loading) => AttemptOutcome::Unavailable,
-            Some(_) => AttemptOutcome::WrongDeployment,
-            None => sent
-                .as_ref()
-                .ok()
-                .and_then(AttemptOutcome::of_aws_error)
-                .unwrap_or_else(|| AttemptOutcome::of(status, charge.was_written())),
-        };
-        let mut pause = None;
-        // A rejection of a field that the proxy added does not count against the upstream's health.
-        if why != Some(RejectionCause::StreamOptions) {
-            self.outcomes.record_start(&served.configured.id, &sent);
-            // Providers rate-limit token counting separately, so its headers and 429s do not describe the deployment's
-            // limit.
-            let only_counts = prompts.are_only_counted();
-            let response = sent.as_ref().ok().filter(|_| prompts.shows_limits(is_success));
-            let shortage = response.and_then(|response| served.learn(*sender, mark, (response, &text), claim));
-            let of_model = served.model_account(sender.account, model, prompts);
-            match &sent {
-                Err(Failure::Unprocessed) => {}
-                Err(failure) if failure.is_connection_refused() => route.health.connection_refused(),
-                Err(_) if !charge.was_written() => route.health.unreachable(),
-                Ok(_) if only_counts && status == Ok(StatusCode::TOO_MANY_REQUESTS) => route.health.responded(),
-                Ok(response) if why == Some(RejectionCause::Loading) => {
-                    route.health.responded();
-                    pause = retry_after::of(response).or(Some(LOADING_PAUSE));
-                    let account = of_model.unwrap_or(sender.account);
-                    served.accounts.record(Sender { account, ..*sender }, None, pause, false);
-                }
-                sent => {
-                    let of_model = of_model.filter(|_| text.is_empty() || !rejection::lacks_credit(&text));
-                    pause = record(route, (*sender, of_model, epoch), sent.as_ref().ok(), outcome, shortage);
-                }
-            }
-        }
-        let retries = own_retries.unwrap_or_else(|| retries(&served.configured.failing, &sent));
+        let outcome = classify(&sent, why, &charge);
+        let retries = overrides.retries.unwrap_or_else(|| retries(&served.configured.failing, &sent));
         // An unused slot is released on return, so that the next request sees the updated health and the refund.
         let is_open = sent.as_ref().is_ok_and(|response| response.body().is_open());
         let slot = if is_open { granted.slot } else { None };
-        let mut attempt = Attempt { charge, sent, why, outcome, pause, retries, watch, slot };
-        if attempt.was_free() {
-            held.end_attempt(&mut attempt.charge, Ending::Unsent);
-        } else if outcome.is_unexecuted() || outcome == AttemptOutcome::Rejected {
-            // The upstream may have counted the request.
-            held.end_attempt(&mut attempt.charge, Ending::Rejected);
-        } else if outcome == AttemptOutcome::Failed && (retries > 0 || *has_fallbacks) {
-            // Tokens that may have been used stay charged. The rest is refunded, so that the next attempt can reserve
-            // it.
-            held.end_attempt(&mut attempt.charge, Ending::Failed);
+        let mut attempt = Attempt { charge, sent, why, outcome, pause: None, retries, watch, slot };
+
+        // Record. A rejection of a field that the proxy added does not count against the upstream's health.
+        if why != Some(RejectionCause::StreamOptions) {
+            attempt.pause = self.record_result(outgoing, route, baseline, &attempt, &text);
         }
+        attempt.settle_before_next(held, !overrides.fallbacks.is_empty());
         Some(attempt)
+    }
+
+    /// Moves the reservations at a deployment into a charge for `sent_call`, which is the request as it is sent.
+    fn open_charge(
+        &self,
+        outgoing: &Outgoing<'_>,
+        served: &Backend,
+        sent_call: &Call,
+        permit: Permit<'static>,
+        spend: Option<Box<Spend>>,
+    ) -> Charge {
+        let Outgoing { routed: Routed { call, to, .. }, prompts, model, .. } = *outgoing;
+        let mut charge = Charge::new(permit, served.limits.meter.clone(), self.telemetry.clone(), (sent_call, prompts));
+
+        // Without budgets, the price is still needed to report the cost.
+        charge.attach_spend(spend.or_else(|| {
+            let bill = Bill { payers: &[], model, path: to.path, bulk: to.bulk };
+            served.quote_without_budgets(call, prompts, bill).ok().map(Spend::new)
+        }));
+        if served.configured.is_cancellable {
+            charge.allow_cancellation();
+        }
+        charge
+    }
+
+    /// Updates the deployment's learned limits and its health with the result of an attempt. `text` is the body of an
+    /// error response. Returns how long the sender should wait before trying this upstream again.
+    fn record_result(
+        &self,
+        outgoing: &Outgoing<'_>,
+        route: &Route<Backend>,
+        baseline: Baseline,
+        attempt: &Attempt,
+        text: &str,
+    ) -> Option<Duration> {
+        let Outgoing { prompts, model, sender, .. } = *outgoing;
+        let served = &*route.to;
+        let status = attempt.status();
+        self.outcomes.record_start(&served.configured.id, &attempt.sent);
+
+        // Providers rate-limit token counting separately, so its headers and 429s do not describe the deployment's
+        // limit.
+        let is_throttled_count = prompts.are_only_counted() && status == Some(StatusCode::TOO_MANY_REQUESTS);
+        let shortage = match &attempt.sent {
+            Ok(response) if prompts.shows_limits(response.status().is_success()) => {
+                served.learn(sender, baseline.usage, response, text, baseline.claim)
+            }
+            _ => None,
+        };
+
+        let of_model = served.model_account(sender.account, model, prompts);
+        match &attempt.sent {
+            Err(Failure::Unprocessed) => {}
+            Err(failure) if failure.is_connection_refused() => route.health.connection_refused(),
+            Err(_) if !attempt.charge.was_written() => route.health.unreachable(),
+            Ok(_) if is_throttled_count => route.health.responded(),
+            Ok(response) if attempt.is_loading() => {
+                route.health.responded();
+                let pause = retry_after::of(response).or(Some(LOADING_PAUSE));
+                let account = of_model.unwrap_or(sender.account);
+                served.accounts.record(Sender { account, ..sender }, None, pause, false);
+                return pause;
+            }
+            sent => {
+                // A lack of credit concerns the whole account, not one of its models.
+                let lacks_credit = of_model.is_some() && !text.is_empty() && rejection::lacks_credit(text);
+                let of_model = if lacks_credit { None } else { of_model };
+                return record(route, sender, of_model, baseline.epoch, sent.as_ref().ok(), attempt.outcome, shortage);
+            }
+        }
+        None
+    }
+}
+
+/// Adds an attempt to the request's trace, which then receives the settlement of `charge`.
+fn begin_trace<'a>(outgoing: &Outgoing<'a>, served: &Backend, charge: &mut Charge) -> Option<&'a Trace> {
+    let Routed { head, call, to, .. } = *outgoing.routed;
+    let trace = Trace::of(&head.parts)?;
+    // Token counting uses no tokens, and has no record.
+    if outgoing.prompts.are_only_counted() {
+        return None;
+    }
+
+    let fallback = (outgoing.model != call.model).then_some(outgoing.model);
+    trace.begin_attempt(&served.configured, fallback, outgoing.waited);
+    if let Some(poller) = Poller::of(&served.upstream, to, &head.parts.headers, &call.body) {
+        trace.set_poller(poller);
+    }
+    charge.attach_observer(trace.clone());
+    Some(trace)
+}
+
+/// Passes the status of a response, or the failure, to everything that follows the attempt.
+fn report_start(
+    sent: &Result<UpstreamResponse, Failure>,
+    watch: &mut OutputWatch,
+    charge: &mut Charge,
+    trace: Option<&Trace>,
+) {
+    let status = sent.as_ref().map(Response::status);
+    if status == Err(&Failure::Slow) {
+        watch.judge_silence();
+    }
+    if !status.is_ok_and(|status| status.is_success()) {
+        watch.dismiss();
+    }
+
+    charge.observation().responded(status.ok().map(|status| status.as_u16()));
+    match (trace, sent) {
+        (Some(trace), Ok(response)) => trace.set_upstream_status(response.status(), Some(response.headers())),
+        (Some(trace), Err(failure)) => trace.set_upstream_status(failure.status(), None),
+        (None, _) => {}
+    }
+}
+
+/// Classifies a result. A cause that was found in the body takes precedence over the status.
+fn classify(sent: &Result<UpstreamResponse, Failure>, why: Option<RejectionCause>, charge: &Charge) -> AttemptOutcome {
+    match why {
+        Some(RejectionCause::UnusableAccount) => AttemptOutcome::of(Ok(StatusCode::PAYMENT_REQUIRED), true),
+        Some(RejectionCause::Loading) => AttemptOutcome::Unavailable,
+        Some(_) => AttemptOutcome::WrongDeployment,
+        None => {
+            let of_aws_error = sent.as_ref().ok().and_then(AttemptOutcome::of_aws_error);
+            of_aws_error
+                .unwrap_or_else(|| AttemptOutcome::of(sent.as_ref().map(Response::status), charge.was_written()))
+        }
     }
 }
 
@@ -248,12 +341,15 @@ impl Proxy {
 /// should wait before trying this upstream again. A 429 or a pause applies only to the account `of_model`, if given.
 fn record(
     route: &Route<Backend>,
-    (sender, of_model, epoch): (Sender, Option<u64>, Epoch),
+    sender: Sender,
+    of_model: Option<u64>,
+    epoch: Epoch,
     response: Option<&UpstreamResponse>,
     outcome: AttemptOutcome,
     shortage: Option<Shortage>,
 ) -> Option<Duration> {
-    let (served, health, handle) = (&route.to, &route.health, &route.to.limits.handle);
+    let Route { to: served, health, .. } = route;
+    let handle = &served.limits.handle;
     let status = response.map(Response::status);
     if response.is_some() {
         health.responded();
@@ -264,16 +360,19 @@ fn record(
             health.succeeded(sender.id, epoch);
         }
     };
+
     // A retry time from the upstream takes precedence over the provider profile's estimate.
     let pause = response.and_then(retry_after::of).or_else(|| Some(shortage?.until.since(handle.now())));
     let is_for_all = sender.is_only_caller
         || shortage.is_some_and(|shortage| shortage.unconfirmed.is_none())
         || response.is_some_and(retry_after::shows_exhaustion);
-    let own_pause = pause.filter(|_| !is_for_all).map(|pause| pause.min(MAX_PAUSE));
+    let own_pause = if is_for_all { None } else { pause.map(|pause| pause.min(MAX_PAUSE)) };
     let rule = cooldown_rule(&served.configured.failing, status, outcome, pause.is_some());
+
     if let Some(account) = of_model {
         let is_throttled = pause.is_some() || (response.is_some() && outcome == AttemptOutcome::Unavailable);
-        served.accounts.record(Sender { account, ..sender }, rule.filter(|_| is_throttled), pause, is_for_all);
+        let rule = if is_throttled { rule } else { None };
+        served.accounts.record(Sender { account, ..sender }, rule, pause, is_for_all);
         if is_throttled {
             if outcome == AttemptOutcome::Final {
                 succeeded();
@@ -281,6 +380,8 @@ fn record(
             return pause;
         }
     }
+
+    // With passthrough, a rejection concerns the caller's own account, and not the deployment.
     if served.configured.access.is_passthrough && outcome != AttemptOutcome::Failed {
         served.accounts.record(sender, rule, pause, is_for_all);
         // Rejecting a credential does not show that the upstream can serve requests.
@@ -289,7 +390,8 @@ fn record(
         }
         return pause;
     }
-    let mut shared_pause = pause.filter(|_| is_for_all);
+
+    let mut shared_pause = if is_for_all { pause } else { None };
     if rule.is_none() && own_pause.is_none() {
         succeeded();
     } else if let Some(confirmed) = health.failed(sender.id, rule, own_pause) {
@@ -298,11 +400,13 @@ fn record(
             handle.learn(mark, &[]);
         }
     }
+
     if let Some(pause) = shared_pause {
         tracing::debug!(deployment = %served.configured.id, ?pause, "pausing after an upstream backoff request");
         handle.pause(handle.now().plus(pause));
     }
-    pause.or_else(|| served.pause().filter(|_| status == Some(StatusCode::TOO_MANY_REQUESTS)))
+
+    if pause.is_none() && status == Some(StatusCode::TOO_MANY_REQUESTS) { served.pause() } else { pause }
 }
 
 /// Returns the rule by which a result counts towards cooldown, or `None` if it does not count.
@@ -321,11 +425,14 @@ fn cooldown_rule(
         let cooldown = cooldown.or(Some(COOLDOWN));
         return (!is_exempt).then_some(Rule { allowed, window: cooldown, cooldown });
     }
-    let allowed = match status {
-        _ if pauses => return None,
-        Some(StatusCode::UNAUTHORIZED) => 0,
-        Some(StatusCode::TOO_MANY_REQUESTS) if cooldown.is_some() => 0,
-        _ if matches!(outcome, AttemptOutcome::Failed | AttemptOutcome::Unavailable) => MAX_CONSECUTIVE_FAILURES,
+
+    if pauses {
+        return None;
+    }
+    let allowed = match (status, outcome) {
+        (Some(StatusCode::UNAUTHORIZED), _) => 0,
+        (Some(StatusCode::TOO_MANY_REQUESTS), _) if cooldown.is_some() => 0,
+        (_, AttemptOutcome::Failed | AttemptOutcome::Unavailable) => MAX_CONSECUTIVE_FAILURES,
         _ => return None,
     };
     Some(Rule { allowed, window: None, cooldown })

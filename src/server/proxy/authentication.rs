@@ -43,9 +43,10 @@ impl Proxy {
     }
 
     fn is_current(&self, head: &Head) -> bool {
-        head.caller
-            .as_ref()
-            .map_or_else(|| self.accepts_unlisted(&head.parts.headers), |it| self.callers.is_current(it))
+        match &head.caller {
+            Some(caller) => self.callers.is_current(caller),
+            None => self.accepts_unlisted(&head.parts.headers),
+        }
     }
 
     fn accepts_unlisted(&self, headers: &HeaderMap) -> bool {
@@ -62,13 +63,17 @@ impl Proxy {
             // Last, because an API key may have the form of a JWT.
             None => self.callers.by_jwt(headers).await?.ok_or_else(|| invalid_key(unknown))?,
         };
-        Trace::of(request).inspect(|trace| trace.set_caller(&caller.identity, request));
+
+        if let Some(trace) = Trace::of(request) {
+            trace.set_caller(&caller.identity, request);
+        }
         caller.authorize(headers).map(Some)
     }
 
     /// Returns the tenant whose share of memory and upload slots a request uses.
     fn tenant(&self, head: &Head) -> Tenant {
-        let (credentials, headers) = (&self.credentials, &head.parts.headers);
+        let credentials = &self.credentials;
+        let headers = &head.parts.headers;
         match head.identity() {
             Some(identity) => Tenant {
                 credential: credentials.hash(&identity.hash),
@@ -90,6 +95,7 @@ impl Proxy {
             let id = self.credentials.hash(&head.from);
             return Sender { id, account, is_only_caller: self.addresses.is_only(id) };
         }
+
         let headers = &head.parts.headers;
         let id = match head.identity() {
             Some(identity) => self.credentials.hash(&identity.id(headers)),
@@ -104,6 +110,7 @@ impl Proxy {
         if headers.len() <= max_count && bytes <= max_bytes {
             return Ok(());
         }
+
         self.telemetry.turned_away("headers");
         let message = format!(
             "The request has {} headers totalling {bytes} bytes. This proxy allows at most {max_count} headers and \

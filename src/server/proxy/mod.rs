@@ -17,6 +17,7 @@ mod recipient;
 mod rerouted;
 pub(super) mod resource_ids;
 pub(super) mod resources;
+mod routed;
 mod sizing;
 mod spelling;
 mod unsupported;
@@ -40,6 +41,7 @@ use self::overrides::Overrides;
 use self::parse::Parsed;
 use self::path::{ApiPath, BASES};
 use self::rerouted::{Forwarded, Rerouted};
+use self::routed::Routed;
 use self::resource_ids::{ResourceLocations, StoredResource, is_uncharged};
 use self::unsupported::{method_not_allowed, other_api, unknown_model, unknown_url, unnamed_model};
 use super::auth::callers::{Authenticated, Callers};
@@ -145,6 +147,7 @@ impl Proxy {
             telemetry,
             holders: ResourceLocations::default(),
         };
+
         proxy.set_deployments(deployments, limiter, client)?;
         Ok(Arc::new(proxy))
     }
@@ -164,6 +167,7 @@ impl Proxy {
         let previous: BTreeMap<&str, &Backend> =
             before.all().map(|backend| (backend.configured.id.as_str(), backend)).collect();
         let mut tokens = Tokens::after(before.all().filter_map(|backend| backend.upstream.token().cloned()));
+
         let mut all = Vec::new();
         for deployment in deployments {
             let priority = Priority { order: deployment.order, weight: deployment.weight };
@@ -181,6 +185,7 @@ impl Proxy {
             );
             all.push((Box::new(backend), priority));
         }
+
         let models = Models::new(all);
         *self.models.write().ignore_poison() = Arc::new(models);
         self.callers.set_deployments(deployments);
@@ -207,6 +212,7 @@ impl Proxy {
                 let to = metered(Arc::clone(dialect));
                 router = router.route(&format!("{base}{path}"), to.clone()).route(&format!("{base}{path}/"), to);
             }
+
             let others = [
                 ("/models", get(model_list::all)),
                 ("/models/{*model}", get(model_list::one)),
@@ -218,6 +224,7 @@ impl Proxy {
                 router = router.route(&format!("{base}{path}"), to);
             }
         }
+
         router = router.route("/v1beta/models", get(model_list::of_gemini));
         router = router.method_not_allowed_fallback(wrong_method).fallback(unknown);
         if !self.cors_origins.is_empty() {
@@ -247,6 +254,7 @@ impl Proxy {
                     refusal = ticket.evicted() => refusal,
                 }
             };
+
             let format = if dialect.is_known() { dialect.error_format() } else { error_format(head.parts.uri.path()) };
             self.body_reader.reject(&head.parts, body, refusal, format).await
         }
@@ -269,6 +277,7 @@ impl Proxy {
                 refusal = ticket.evicted() => refusal,
             }
         };
+
         let format = native::error_format(head.parts.uri.path())
             .unwrap_or_else(|| Family::of_caller(&head.parts.headers).into());
         self.body_reader.reject(&head.parts, body, refusal, format).await
@@ -296,46 +305,68 @@ impl Proxy {
         if dialect.is_known() {
             check_content_type(&head.headers)?;
         }
+
         // The body stays charged to the memory budget until the response starts, because a retry may need it.
         let buffer = ticket.read(head, body).await?;
-        let (reader, boundary) = (Arc::clone(dialect), parse::boundary(&head.headers));
+
+        let reader = Arc::clone(dialect);
+        let boundary = parse::boundary(&head.headers);
         let operation = Operation::of(dialect.path());
-        let in_native_path = || operation.and_then(|_| native::operation(head.uri.path())?.1);
-        let model = ApiPath::of(head.uri.path()).model.or_else(in_native_path);
-        let is_googles = operation.is_some_and(|it| it.api() != NativeApi::Bedrock);
-        let model = model.map(|name| if is_googles { self.models().google_name(&name) } else { &name }.to_owned());
+        let model = self.model_in_path(head.uri.path(), operation);
         let parse = move |buffer| Parsed::new(buffer, &*reader, boundary.as_deref(), model.as_deref());
         let mut parsed = ticket.parse(buffer, parse).await?.map_err(|bad| match (dialect.is_known(), bad.param) {
             (false, Some("model")) => unknown_url(head, self.with_uncharged),
             _ => bad_request(bad),
         })?;
+
         spelling::rename_model(&mut parsed.call, operation, &self.models(), request_head.identity());
         let _outline = ticket.charge_outline(&parsed.call.body).await?;
+
         // Routing removes LiteLLM's fields from the body.
-        let (original, mut rerouted) = (parsed.call.body.clone(), None);
+        let original = parsed.call.body.clone();
+        let mut rerouted = None;
         loop {
-            match self.route((dialect, operation), request_head, &mut parsed, rerouted).await? {
+            match self.route(dialect, operation, request_head, &mut parsed, rerouted).await? {
                 ControlFlow::Break(response) => return Ok(response),
-                ControlFlow::Continue(kept) => (parsed.call.body, rerouted) = (original.clone(), Some(kept)),
+                ControlFlow::Continue(kept) => {
+                    parsed.call.body = original.clone();
+                    rerouted = Some(kept);
+                }
             }
         }
+    }
+
+    /// Returns the model that a request's path names, if any.
+    fn model_in_path(&self, path: &str, operation: Option<Operation>) -> Option<String> {
+        let in_native_path = || operation.and_then(|_| native::operation(path)?.1);
+        let name = ApiPath::of(path).model.or_else(in_native_path)?;
+        let is_googles = operation.is_some_and(|operation| operation.api() != NativeApi::Bedrock);
+        Some(if is_googles { self.models().google_name(&name) } else { &name }.to_owned())
     }
 
     /// Checks and forwards a parsed request with the latest settings.
     async fn route(
         &self,
-        (dialect, operation): (&Arc<dyn Dialect>, Option<Operation>),
+        dialect: &Arc<dyn Dialect>,
+        operation: Option<Operation>,
         request_head: &mut Head,
         parsed: &mut Parsed,
         rerouted: Option<Box<Rerouted>>,
     ) -> Result<Forwarded, Refusal> {
         let version = self.callers.versions.latest();
         self.authenticate_again(request_head).await?;
-        let (head, models) = (&request_head.parts, self.models());
-        request_head.caller.iter_mut().for_each(|caller| caller.set_model(&parsed.call.model, &models));
+        let head = &request_head.parts;
+        let models = self.models();
+        if let Some(caller) = &mut request_head.caller {
+            caller.set_model(&parsed.call.model, &models);
+        }
         let caller = request_head.caller.as_ref();
         let access = ModelAccess::new(&models, request_head.identity());
-        Trace::of(head).inspect(|trace| trace.set_model(&parsed.call.model, caller.and_then(|it| it.group.as_deref())));
+        if let Some(trace) = Trace::of(head) {
+            trace.set_model(&parsed.call.model, caller.and_then(|caller| caller.group.as_deref()));
+        }
+
+        // Check what the caller may use.
         access.check(&parsed.call.model)?;
         access.check_url(dialect.path(), head.uri.query())?;
         self.callers.check_labels(caller, &head.headers)?;
@@ -345,6 +376,8 @@ impl Proxy {
         if is_uncharged(dialect.path()) {
             access.check_unrestricted()?;
         }
+
+        // Find the model's deployments.
         let routes = models.get(&parsed.call.model).ok_or_else(|| match Other::usual_model(dialect.path()) {
             Some(usual) if usual == parsed.call.model => unnamed_model(usual),
             _ => unknown_model(&parsed.call.model),
@@ -352,7 +385,10 @@ impl Proxy {
         if routes.all().any(|backend| backend.configured.access.rejects_guardrails) && parsed.asks_for_guardrails() {
             return Err(guardrails_unsupported());
         }
-        let (call, prompt) = (&mut parsed.call, parsed.prompt);
+
+        // Choose the fallbacks and retries. A deployment from a LiteLLM file makes LiteLLM's request fields apply.
+        let call = &mut parsed.call;
+        let prompt = &parsed.prompt;
         let first = routes.all().min_by_key(|backend| backend.configured.access.litellm.is_none());
         let first = first.ok_or_else(|| unknown_model(&call.model))?;
         recipient::check_pattern(head, &call.model, routes, &models)?;
@@ -360,11 +396,13 @@ impl Proxy {
         let has_affinity = routes.all().any(|backend| backend.configured.failing.session_affinity);
         let session = has_affinity.then(|| Session::of(&head.headers, &call.body)).flatten();
         let mut overrides =
-            Overrides::take(&first.configured, (call, &prompt), dialect.path(), limits_models).map_err(bad_request)?;
+            Overrides::take(&first.configured, call, prompt, dialect.path(), limits_models).map_err(bad_request)?;
         overrides.session = session;
         spelling::rename_fallbacks(&mut overrides.fallbacks, &models);
         access.restrict(&mut overrides.fallbacks);
         access.check_fields(call, &parsed.bulk)?;
+
+        // Check that the request can be sent to each of them.
         let family = dialect.family();
         let to = Target {
             method: &head.method,
@@ -380,18 +418,33 @@ impl Proxy {
             bulk: &parsed.bulk,
             credential_for: self.credential_recipient(&head.headers, routes.all())?,
         };
-        let fallbacks = overrides.fallbacks.iter().filter_map(|model| models.get(model)).flat_map(|it| it.all());
+
+        let fallbacks =
+            overrides.fallbacks.iter().filter_map(|model| models.get(model)).flat_map(|routes| routes.all());
         recipient::check_keys(head, routes.all().chain(fallbacks), &models)?;
         if !routes.all().all(|backend| backend.upstream.fits(to.path, to.query)) {
             return Err(too_long());
         }
-        let mut result = self
-            .exchange(dialect, request_head, (call, prompt), to, (&models, routes, &overrides), (version, rerouted))
-            .await;
+
+        let routed = Routed {
+            dialect,
+            head: request_head,
+            call,
+            prompt,
+            to,
+            models: &models,
+            routes,
+            overrides: &overrides,
+            version,
+        };
+        let mut result = self.exchange(&routed, rerouted).await;
+
         if let Err(refusal) = &mut result
             && refusal.is_by_limit()
         {
-            caller.inspect(|caller| caller.name_group(refusal));
+            if let Some(caller) = caller {
+                caller.name_group(refusal);
+            }
             let model = routes.all().next().map(|backend| backend.configured.charged_model(&call.model));
             self.callers.count_rejection(caller, &head.headers, model.as_deref().unwrap_or(&call.model));
         }
@@ -433,10 +486,10 @@ async fn reject_other_origins(State(proxy): State<Arc<Proxy>>, request: Request,
     let (head, body) = request.into_parts();
     let origin = head.headers.get(header::ORIGIN);
     let is_allowed = proxy.cors_origins.iter().any(|allowed| allowed == "*" || Some(allowed) == origin);
-    match reject_preflight(&head).filter(|_| !is_allowed) {
-        Some(refusal) => refusal.response(error_format(head.uri.path())),
-        None => next.run(Request::from_parts(head, body)).await,
+    if !is_allowed && let Some(refusal) = reject_preflight(&head) {
+        return refusal.response(error_format(head.uri.path()));
     }
+    next.run(Request::from_parts(head, body)).await
 }
 
 /// Returns a 403 if the request is a CORS preflight.
@@ -485,26 +538,33 @@ async fn any_other(State(proxy): State<Arc<Proxy>>, request: Request) -> Respons
     if let Some(operation) = native_operation(&request) {
         return proxy.handle(operation, native::with_key_in_header(request)).await;
     }
+
     let address = ApiPath::of(request.uri().path());
     let path = address.endpoint;
     // The router knows only single prefixes.
     let known = dialects().into_iter().find(|(known, _)| *known == path.trim_end_matches('/'));
-    if let Some((_, dialect)) = known.filter(|_| request.method() == Method::POST) {
+    if let Some((_, dialect)) = known
+        && request.method() == Method::POST
+    {
         return proxy.handle(dialect, request).await;
     }
+
     let of_google = native::stored_path(request.uri().path());
     let resource = match of_google {
         Some(path) => StoredResource::of_google(request.method(), path),
         None => StoredResource::of(request.method(), path, proxy.with_uncharged),
     };
-    if let Some(resource) = resource.filter(|_| !has_path_traversal(request.uri().path())) {
-        let has_passthrough = || proxy.models().all().any(|it| it.configured.access.is_passthrough);
+    if let Some(resource) = resource
+        && !has_path_traversal(request.uri().path())
+    {
+        let has_passthrough = || proxy.models().all().any(|backend| backend.configured.access.is_passthrough);
         if resources::needs_own_credential(&resource, of_google) && !has_passthrough() {
             return unknown(State(proxy), request).await;
         }
         let request = if of_google.is_some() { native::with_key_in_header(request) } else { request };
         return proxy.handle_resource(resource, request).await;
     }
+
     let dialect = other(path, request.headers());
     let may_name_a_model = matches!(*request.method(), Method::POST | Method::PUT | Method::PATCH);
     let is_closed = is_uncharged(path) && !proxy.with_uncharged;
@@ -531,6 +591,7 @@ fn has_path_traversal(path: &str) -> bool {
         }
         plain = decoded;
     }
+
     let segments = plain.split(['/', '\\']).map(|segment| segment.split(';').next());
     segments.into_iter().any(|segment| matches!(segment, Some("." | "..")))
 }

@@ -18,11 +18,13 @@ pub(super) async fn all(State(proxy): State<Arc<Proxy>>, request: Request) -> Re
     if request.headers().contains_key("x-goog-api-client") {
         return of_gemini(State(proxy), request).await;
     }
+
     let (mut head, _) = Head::split(request);
     let family = Family::of_caller(&head.parts.headers);
     if let Err(refusal) = proxy.authenticate(&mut head).await {
         return refusal.response(family);
     }
+
     let models = proxy.models();
     let names = ModelAccess::new(&models, head.identity()).listed_names();
     let listed: Vec<_> = names.iter().map(|name| listed(name, family)).collect();
@@ -41,25 +43,29 @@ pub(super) async fn one(State(proxy): State<Arc<Proxy>>, params: RawPathParams, 
     if let Err(refusal) = proxy.authenticate(&mut head).await {
         return refusal.response(family);
     }
+
     let models = proxy.models();
     if let Err(refusal) = ModelAccess::new(&models, head.identity()).check(name) {
         return refusal.response(family);
     }
-    match models.get(name).is_some() {
-        true => json_response(listed(name, family)),
-        false => unknown_model(name).response(family),
-    }
+    if models.get(name).is_some() { json_response(listed(name, family)) } else { unknown_model(name).response(family) }
 }
 
 /// Lists the models that Gemini's API reaches, in its format.
 pub(super) async fn of_gemini(State(proxy): State<Arc<Proxy>>, request: Request) -> Response<Body> {
-    let ((mut head, _), operation) = (Head::split(native::with_key_in_header(request)), Operation::GenerateContent);
+    let (mut head, _) = Head::split(native::with_key_in_header(request));
+    let operation = Operation::GenerateContent;
     if let Err(refusal) = proxy.authenticate(&mut head).await {
         return refusal.response(operation.error_format());
     }
+
     let models = proxy.models();
     let mut names = ModelAccess::new(&models, head.identity()).listed_names();
-    names.retain(|name| models.get(name).is_some_and(|to| to.all().any(|it| it.configured.serves(operation.path()))));
+    names.retain(|name| {
+        let Some(routes) = models.get(name) else { return false };
+        routes.all().any(|backend| backend.configured.serves(operation.path()))
+    });
+
     let listed = |name| json!({"name": format!("models/{name}"), "supportedGenerationMethods": [operation.name()]});
     json_response(json!({"models": names.into_iter().map(listed).collect::<Vec<_>>()}))
 }

@@ -21,9 +21,11 @@ pub(super) fn operation(path: &str) -> Option<(Operation, Option<Cow<'_, str>>)>
     } else if path.ends_with("/models/count-tokens:rawPredict") {
         return Some((Operation::CountClaudeTokens, None));
     }
+
     [(false, "/models/", ':'), (true, "/model/", '/')].into_iter().find_map(|(is_bedrock, before, after)| {
         let (model, name) = path.split_once(before)?.1.rsplit_once(after)?;
-        let operation = Operation::named(name).filter(|it| (it.api() == NativeApi::Bedrock) == is_bedrock)?;
+        let operation =
+            Operation::named(name).filter(|operation| (operation.api() == NativeApi::Bedrock) == is_bedrock)?;
         Some((operation, Some(percent_decode_str(model).decode_utf8_lossy())))
     })
 }
@@ -32,8 +34,8 @@ pub(super) fn operation(path: &str) -> Option<(Operation, Option<Cow<'_, str>>)>
 pub(super) fn stored_path(path: &str) -> Option<&str> {
     let mut rests = path.match_indices('/').map(|(at, _)| &path[at..]);
     let is_in = |rest: &str, name| rest.strip_prefix(name).is_some_and(|end| end.is_empty() || end.starts_with('/'));
-    let stored = rests.find(|rest| COLLECTIONS.into_iter().any(|name| is_in(rest, name)));
-    stored.filter(|_| error_format(path) == Some(ErrorFormat::Gemini))
+    let stored = rests.find(|rest| COLLECTIONS.into_iter().any(|name| is_in(rest, name)))?;
+    (error_format(path) == Some(ErrorFormat::Gemini)).then_some(stored)
 }
 
 /// Returns the error format for any path of these APIs, whether or not its operation is served.
@@ -53,11 +55,14 @@ pub(super) fn error_format(path: &str) -> Option<ErrorFormat> {
     ];
     const BEDROCK: [&str; 5] =
         ["guardrail", "guardrail-checks", "async-invoke", "inference-profiles", "foundation-models"];
+
     let has = |words: &[&str]| path.split(['/', ':']).any(|word| words.contains(&word));
     if has(&BEDROCK) || path.split_once("/model/").is_some_and(|(_, rest)| rest.contains('/')) {
         return Some(ErrorFormat::Bedrock);
     }
-    operation(path).map(|(it, _)| it.error_format()).or_else(|| has(&GEMINI).then_some(ErrorFormat::Gemini))
+    operation(path)
+        .map(|(operation, _)| operation.error_format())
+        .or_else(|| has(&GEMINI).then_some(ErrorFormat::Gemini))
 }
 
 /// Moves an API key from Google's query parameter `key` into its header, so that it is handled like any other.
@@ -65,6 +70,7 @@ pub(super) fn with_key_in_header(mut request: Request) -> Request {
     let pairs = request.uri().query().unwrap_or_default().split('&');
     let (keys, others): (Vec<_>, Vec<_>) = pairs.partition(|pair| pair.starts_with("key="));
     let Some(key) = keys.first() else { return request };
+
     let key = HeaderValue::from_bytes(&Cow::from(percent_decode_str(&key["key=".len()..])));
     let uri = format!("{}?{}", request.uri().path(), others.join("&")).parse();
     *request.uri_mut() = uri.unwrap_or_default();

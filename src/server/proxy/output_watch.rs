@@ -86,12 +86,14 @@ impl OutputWatch {
         if self.health.outputs.load(Relaxed) != self.outputs_before {
             return false;
         }
+
         let slowest = self.first_outputs.slowest(self.is_stream);
         let is_overdue = self.sent.elapsed() > slowest.unwrap_or(LONG_SILENCE);
         let silence = self.health.extend_silence(self.outputs_before, self.sent);
         if is_overdue && silence >= MIN_HANG {
             self.health.set_hung(self.outputs_before);
         }
+
         // A stalled server never replaces its history, so one slow response must not excuse it forever.
         is_overdue || slowest.is_none_or(|slowest| silence > slowest.max(LONG_SILENCE))
     }
@@ -125,7 +127,8 @@ impl OutputWatch {
         if self.progress == Progress::Silent {
             self.health.failed(self.caller, self.rule, None);
         }
-        if std::mem::replace(&mut self.progress, Progress::Failed) != Progress::Failed {
+        if self.progress != Progress::Failed {
+            self.progress = Progress::Failed;
             self.outcomes.record(&self.deployment.id, UpstreamOutcome::Cut, None, None);
         }
     }
@@ -159,11 +162,17 @@ impl Body for Watched {
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let Self { body, watch, streamed } = self.get_mut();
         let frame = ready!(Pin::new(&mut *body).poll_frame(cx));
+
         // Pings, opening events and white space keep a connection alive, but are no output.
         let has_output = match body.stream_progress() {
-            Some(progress) => std::mem::replace(streamed, progress) < progress,
+            Some(progress) => {
+                let has_advanced = *streamed < progress;
+                *streamed = progress;
+                has_advanced
+            }
             None => frame.iter().flatten().filter_map(Frame::data_ref).any(|data| !data.trim_ascii_start().is_empty()),
         };
+
         // A client may leave at the error event, before the body fails.
         if body.is_cut() || matches!(frame, Some(Err(_))) {
             watch.record_cut();

@@ -37,7 +37,8 @@ impl<'a> Overrides<'a> {
     /// can only choose among the configured fallbacks.
     pub(in crate::server) fn take(
         deployment: &'a Deployment,
-        (call, prompt): (&mut Call, &Prompt),
+        call: &mut Call,
+        prompt: &Prompt,
         path: &str,
         limits_models: impl FnOnce() -> bool,
     ) -> Result<Self, BadRequest> {
@@ -46,7 +47,11 @@ impl<'a> Overrides<'a> {
         if deployment.access.wildcard.is_some() && !configured.is_empty() {
             fallbacks = configured.chain(&call.model).into();
         }
-        let (mut retries, mut rules, mut depth, mut is_disabled) = (None, None, None, false);
+
+        let mut retries = None;
+        let mut rules = None;
+        let mut depth = None;
+        let mut is_disabled = false;
         for (name, json) in prompt.take_litellm_fields(&mut call.body, path) {
             match name {
                 "num_retries" => retries = Some(count(name, &json)?.min(MAX_RETRIES) as u32),
@@ -60,11 +65,13 @@ impl<'a> Overrides<'a> {
                 _ => warn_once(name, "quotum does not support it"),
             }
         }
+
         if deployment.access.is_fallback && (is_disabled || rules.is_some() || depth == Some(0)) {
             let message = "This model has a limit of 0 and is served only by its configured fallbacks. Request another \
                            model, or remove the fallback fields.";
             return Err(BadRequest::new("model", message));
         }
+
         if is_disabled {
             fallbacks = Cow::default();
         } else if rules.is_some() || depth.is_some() {
@@ -73,6 +80,7 @@ impl<'a> Overrides<'a> {
             if rules.is_some_and(|rules| !own.set_rules(&rules)) {
                 warn_once("fallbacks[]", "a fallback must be a model name without other parameters");
             }
+
             let mut chain = own.chain(&call.model);
             if chain.iter().any(|model| !fallbacks.contains(model)) && limits_models() {
                 warn_once("fallbacks", "callers have limits per model, so only configured fallbacks are used");
@@ -80,6 +88,7 @@ impl<'a> Overrides<'a> {
             }
             fallbacks = chain.into();
         }
+
         Ok(Self { fallbacks, retries, session: None })
     }
 }

@@ -23,17 +23,23 @@ pub(super) async fn show(State(proxy): State<Arc<Proxy>>, request: Request) -> R
 
 async fn limits(proxy: &Proxy, head: &mut Head) -> Result<Response<Body>, Refusal> {
     proxy.authenticate(head).await?;
-    let (models, mut model) = (proxy.models(), None);
+
+    let models = proxy.models();
+    let mut model = None;
     let query = head.parts.uri.query().unwrap_or_default();
     if let Some((_, name)) = form_urlencoded::parse(query.as_bytes()).find(|(key, _)| key == "model") {
         ModelAccess::new(&models, head.identity()).check(&name)?;
         let backend = models.get(&name).and_then(|routes| routes.all().next()).ok_or_else(|| unknown_model(&name))?;
         model = Some(backend.configured.charged_model(&name).into_owned());
-        head.caller.iter_mut().for_each(|caller| caller.set_model(&name, &models));
+        if let Some(caller) = &mut head.caller {
+            caller.set_model(&name, &models);
+        }
     }
+
     let accounts = head.caller.as_ref().map(|caller| caller.accounts(&head.parts.headers, model.as_deref()));
     let accounts = accounts.unwrap_or_default();
     Account::refresh(&accounts).await;
+
     let mut response = json_response(json!({"callers": Vec::from_iter(accounts.iter().map(Account::usage))}));
     response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     Ok(response)

@@ -34,6 +34,7 @@ impl Parsed {
             let outline = model.and_then(|model| parts::with_model(&outline, model)).unwrap_or(outline);
             Ok::<_, BadRequest>((dialect.read_outline(outline, &bulk)?, bulk))
         };
+
         let mut buffer = Arc::new(buffer);
         let ((call, prompt), bulk) = read(buffer.share()).or_else(|bad| {
             let start = Arc::get_mut(&mut buffer)
@@ -41,6 +42,7 @@ impl Parsed {
                 .ok_or(bad)?;
             read(buffer.share().slice(start..))
         })?;
+
         let asks_for_guardrails = (buffer.bytes().len() > LARGE).then(|| call.outline_asks_for_guardrails(&bulk));
         Ok(Self { call, prompt, bulk, asks_for_guardrails, _buffer: buffer })
     }

@@ -76,6 +76,7 @@ impl<'a> ApiPath<'a> {
             let (name, below) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
             return Self { endpoint: below, model: Some(percent_decode_str(name).decode_utf8_lossy()) };
         }
+
         for base in ["/v1", "/anthropic/v1", "/openai/v1", "/openai"] {
             if let Some(below) = path.strip_prefix(base)
                 && (below.is_empty() || below.starts_with('/'))

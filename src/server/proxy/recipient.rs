@@ -19,7 +19,8 @@ use crate::server::upstream::passthrough;
 
 /// Returns the API family that a request's path and headers show.
 fn family_of(request: &Parts) -> ApiFamily {
-    let (path, headers) = (request.uri.path(), &request.headers);
+    let path = request.uri.path();
+    let headers = &request.headers;
     match native::error_format(path) {
         Some(ErrorFormat::Bedrock) => ApiFamily::Bedrock,
         Some(_) if path.contains("/projects/") || path.contains("/publishers/") => ApiFamily::Vertex,
@@ -36,20 +37,23 @@ fn family_of(request: &Parts) -> ApiFamily {
 /// Returns whether a client of this family may mean a deployment. Others with the same URL can show its family.
 fn may_be_meant(backend: &Backend, family: ApiFamily, models: &Models) -> bool {
     let same = models.all().filter(|other| other.configured.upstream == backend.configured.upstream);
-    backend.configured.has_family(family).or_else(|| same.filter_map(|it| it.configured.has_family(family)).max())
-        != Some(false)
+    let of_others = || same.filter_map(|other| other.configured.has_family(family)).max();
+    backend.configured.has_family(family).or_else(of_others) != Some(false)
 }
 
 /// Returns whether a request's client may mean a deployment.
 fn is_candidate(request: &Parts, backend: &Backend, models: &Models) -> bool {
-    let (family, it) = (family_of(request), &backend.configured);
-    let is_only_origin = || models.all().all(|other| origin(&other.configured.upstream) == origin(&it.upstream));
+    let family = family_of(request);
+    let deployment = &backend.configured;
+    let is_only_origin =
+        || models.all().all(|other| origin(&other.configured.upstream) == origin(&deployment.upstream));
+
     may_be_meant(backend, family, models)
         || match family {
             // Most providers also accept OpenAI's own clients.
-            ApiFamily::OpenAi => is_only_origin() || (it.is_azure() && has_azure_token(&request.headers)),
+            ApiFamily::OpenAi => is_only_origin() || (deployment.is_azure() && has_azure_token(&request.headers)),
             // Groq's paths are those of Azure's v1 API.
-            ApiFamily::Azure => it.has_openai_path() && !request.headers.contains_key("api-key"),
+            ApiFamily::Azure => deployment.has_openai_path() && !request.headers.contains_key("api-key"),
             ApiFamily::Gemini => is_only_origin() && may_be_meant(backend, ApiFamily::Vertex, models),
             _ => false,
         }
@@ -58,8 +62,8 @@ fn is_candidate(request: &Parts, backend: &Backend, models: &Models) -> bool {
 /// Returns whether the bearer token has the form of a JWT, or of one of Azure's two kinds of key.
 fn has_azure_token(headers: &HeaderMap) -> bool {
     let token = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()?.rsplit(' ').next());
-    token.is_some_and(|it| {
-        it.starts_with("eyJ") || (matches!(it.len(), 32 | 84) && it.chars().all(char::is_alphanumeric))
+    token.is_some_and(|token| {
+        token.starts_with("eyJ") || (matches!(token.len(), 32 | 84) && token.chars().all(char::is_alphanumeric))
     })
 }
 
@@ -70,11 +74,13 @@ pub(super) fn check_pattern(
     routes: &Routes<Backend>,
     models: &Models,
 ) -> Result<(), Refusal> {
-    let mut patterns =
-        routes.all().filter(|it| it.configured.access.is_passthrough && it.configured.access.wildcard.is_some());
-    if patterns.all(|it| is_candidate(request, it, models)) {
+    let mut patterns = routes
+        .all()
+        .filter(|backend| backend.configured.access.is_passthrough && backend.configured.access.wildcard.is_some());
+    if patterns.all(|backend| is_candidate(request, backend, models)) {
         return Ok(());
     }
+
     let message = format!(
         "The model `{model}` is not listed, and the pattern that matches it belongs to a provider with another API."
     );
@@ -94,6 +100,7 @@ pub(super) fn check_keys<'a>(
         // A query is forwarded to every deployment.
         let query = form_urlencoded::parse(request.uri.query().unwrap_or_default().as_bytes());
         let in_query = query.filter(|(name, _)| name.to_ascii_lowercase().ends_with("key") || name == "access_token");
+
         for issuer in words.filter_map(key_issuer).chain(in_query.filter_map(|(_, key)| key_issuer(key.as_bytes()))) {
             let Some(provider) = models.providers.other_than(issuer, &deployment.upstream) else { continue };
             let message = format!(
@@ -111,11 +118,12 @@ pub(super) fn check_keys<'a>(
 
 /// Returns the deployments with `auth: passthrough` that a request without a model may mean.
 pub(super) fn by_family<'a>(request: &Parts, models: &'a Models) -> Vec<&'a Backend> {
-    let passing = models.all().filter(|it| it.configured.access.is_passthrough);
-    let mut meant: Vec<_> = passing.filter(|it| is_candidate(request, it, models)).collect();
+    let passing = models.all().filter(|backend| backend.configured.access.is_passthrough);
+    let mut meant: Vec<_> = passing.filter(|backend| is_candidate(request, backend, models)).collect();
+
     // Vertex AI has an origin for each location.
     let location = request.uri.path().split('/').skip_while(|segment| *segment != "locations").nth(1);
-    let is_there = |it: &&Backend| location.is_some_and(|location| it.configured.is_at_location(location));
+    let is_there = |backend: &&Backend| location.is_some_and(|location| backend.configured.is_at_location(location));
     if meant.iter().any(is_there) {
         meant.retain(is_there);
     }

@@ -68,15 +68,18 @@ impl StoredResource {
         if !matches!(*method, Method::GET | Method::POST | Method::DELETE) {
             return None;
         }
+
         let by_callers = || CALLER_CREATED.iter().chain(BATCHES.iter().filter(move |_| with_uncharged));
         if by_callers().any(|kind| *kind == below) {
             return Self::of_collection(method);
         }
+
         let under = |kind: &&str| below.strip_prefix(*kind)?.strip_prefix('/');
         let (named, makes_new) = match GENERATED.iter().find_map(under) {
             Some(named) => (named, method == Method::POST && !named.ends_with("/cancel")),
             None => (by_callers().chain([&CHATS]).find_map(under)?, false),
         };
+
         // With a missing or blank id, the upstream would return the list of all resources.
         let id = named.split('/').next().filter(|id| id.starts_with(|first: char| first.is_ascii_alphanumeric()))?;
         (!makes_new).then(|| Self::Existing(id.to_owned()))

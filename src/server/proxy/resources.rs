@@ -70,9 +70,12 @@ impl Proxy {
     ) -> Result<Response<Body>, Refusal> {
         let buffer = ticket.read(&request_head.parts, body).await?;
         self.authenticate_again(request_head).await?;
-        let (head, caller) = (&request_head.parts, request_head.caller.as_ref());
+        let head = &request_head.parts;
+        let caller = request_head.caller.as_ref();
         let address = ApiPath::of(head.uri.path());
         let of_google = native::stored_path(head.uri.path());
+
+        // Only a request that creates a resource may name its model in the body.
         let boundary = parse::boundary(&head.headers);
         let reader = (matches!(resource, StoredResource::New) && address.model.is_none() && of_google.is_none())
             .then(|| other(address.endpoint, &head.headers));
@@ -84,33 +87,40 @@ impl Proxy {
         };
         let (body, bulk, model) = ticket.parse(buffer, parse).await?;
         let _outline = ticket.charge_outline(&body).await?;
+
         let query = head.uri.query();
         let family = Family::of_caller(&head.headers);
         let models = self.models();
         let access = ModelAccess::new(&models, request_head.identity());
         let named = address.model.map(String::from).or(model);
-        named.iter().try_for_each(|model| access.check(model))?;
+        if let Some(model) = &named {
+            access.check(model)?;
+        }
         access.check_url("", query)?;
+
+        // Find the deployments that the caller's own provider credential may be meant for.
         let routes = named.as_ref().and_then(|model| models.get(model));
         let meant = match (&named, routes) {
             (Some(model), Some(routes)) => {
                 recipient::check_pattern(head, model, routes, &models)?;
-                routes.all().filter(|it| it.configured.access.is_passthrough).collect()
+                routes.all().filter(|backend| backend.configured.access.is_passthrough).collect()
             }
             (Some(_), None) => Vec::new(),
             (None, _) => recipient::by_family(head, &models),
         };
+
         // If no upstream gets the credential, the reason is the response, unless a configured account has the resource.
         let has_credential = passthrough::account(&head.headers).iter().any(Option::is_some);
         let (credential_for, withheld) = match self.credential_recipient(&head.headers, meant.iter().copied()) {
             Err(refusal) if routes.is_some() => return Err(refusal),
             Err(refusal) => (None, Some(refusal)),
             Ok(None) if has_credential && !meant.is_empty() => (None, Some(several_accounts())),
-            Ok(None) if routes.is_none() && models.all().any(|it| it.configured.access.is_passthrough) => {
+            Ok(None) if routes.is_none() && models.all().any(|backend| backend.configured.access.is_passthrough) => {
                 (None, named.as_deref().map(unknown_model))
             }
             Ok(recipient) => (recipient, None),
         };
+
         let to = Target {
             method: &head.method,
             path: of_google.unwrap_or(address.endpoint),
@@ -125,13 +135,19 @@ impl Proxy {
             bulk: &bulk,
             credential_for,
         };
+
         let needs_credential = needs_own_credential(resource, of_google);
         if needs_credential && !(has_credential && credential_for.is_some()) {
             return Err(withheld.unwrap_or_else(|| unknown_url(head, self.with_uncharged)));
         }
-        let is_usable = |it: &&Backend| match it.configured.access.is_passthrough {
-            true => withheld.is_none() && meant.iter().any(|other| std::ptr::eq(*other, *it)),
-            false => !needs_credential,
+
+        // Choose the accounts to try.
+        let is_usable = |backend: &&Backend| {
+            if backend.configured.access.is_passthrough {
+                withheld.is_none() && meant.iter().any(|other| std::ptr::eq(*other, *backend))
+            } else {
+                !needs_credential
+            }
         };
         let runs_a_model = *resource == StoredResource::New && resource_ids::runs_a_model(to.path);
         if runs_a_model {
@@ -153,14 +169,20 @@ impl Proxy {
                 accounts => (accounts, None),
             },
         };
+
         recipient::check_keys(head, candidates.iter().copied(), &models)?;
+
         // A batch or a cache can use any model of its account, and no response reports its cost.
         if runs_a_model {
-            let is_same = |other: &&Backend| candidates.iter().any(|it| other.upstream.is_same_account(&it.upstream));
+            let is_same = |other: &&Backend| {
+                candidates.iter().any(|candidate| other.upstream.is_same_account(&candidate.upstream))
+            };
             let own = caller.map(|caller| caller.budgets(&head.headers)).unwrap_or_default();
             let payers: Vec<_> = models.all().filter(is_same).flat_map(|other| &other.budgets).chain(&own).collect();
             budgets::check_unpriced(&payers, self.telemetry.dry_run()).map_err(|blocked| blocked.refusal(""))?;
         }
+
+        // Try the cached account first, and then those with the caller's API.
         candidates.sort_by_key(|backend| {
             (known.as_ref() != Some(&backend.configured.id), backend.upstream.family() != family)
         });
@@ -188,6 +210,7 @@ impl Proxy {
                 }
                 sent => sent.map(rejection::unread),
             };
+
             let sent = sent.map(|upstream_response| into_response(self.settling(resource, upstream_response), backend));
             if sent.as_ref().is_ok_and(|upstream_response| upstream_response.status().is_success()) {
                 if let StoredResource::Existing(id) = resource {
@@ -198,6 +221,7 @@ impl Proxy {
                 }
                 return sent.map_err(|failure| failure_response(&failure));
             }
+
             let rank = rank(sent.as_ref().map(Response::status), backend.configured.access.is_passthrough);
             if best.as_ref().is_none_or(|(best_rank, _)| rank > *best_rank) {
                 best = Some((rank, sent));
@@ -206,6 +230,7 @@ impl Proxy {
                 break;
             }
         }
+
         match (best, withheld) {
             (Some((2.., sent)), _) | (Some((1, sent)), None) => sent.map_err(|failure| failure_response(&failure)),
             (_, withheld) => Err(withheld.unwrap_or_else(|| resource_not_found(resource))),
@@ -217,7 +242,8 @@ impl Proxy {
         let pending = Arc::clone(&self.recorder.pending);
         match resource {
             StoredResource::Existing(id) if response.status().is_success() && pending.contains(id) => {
-                let (id, is_stream) = (id.clone(), first_events::is_stream(&response));
+                let id = id.clone();
+                let is_stream = first_events::is_stream(&response);
                 response.map(|body| {
                     Body::new(Tap::new(body, is_stream, move |json, usage| pending.polled(&id, json, usage)))
                 })
@@ -230,7 +256,11 @@ impl Proxy {
 /// Returns one deployment for each distinct provider account that the request can be sent to.
 fn accounts<'a>(all: impl Iterator<Item = &'a Backend>, to: Target<'_>) -> Vec<&'a Backend> {
     let mut accounts: Vec<&Backend> = Vec::new();
-    let serves = |it: &Deployment| to.native.map_or_else(|| it.serves(to.path), |api| it.serves_native(api));
+    let serves = |deployment: &Deployment| match to.native {
+        Some(api) => deployment.serves_native(api),
+        None => deployment.serves(to.path),
+    };
+
     for backend in all.filter(|backend| serves(&backend.configured) && backend.upstream.fits(to.path, to.query)) {
         if !accounts.iter().any(|other| other.upstream.is_same_account(&backend.upstream)) {
             accounts.push(backend);
@@ -265,7 +295,9 @@ fn into_response(upstream_response: Response<Body>, backend: &Backend) -> Respon
     let (mut head, body) = upstream_response.into_parts();
     strip_response_headers(&mut head.headers, body.size_hint().exact(), backend);
     parts::refusal::set_deployment(&mut head.headers, &backend.configured.id);
+
     let mut response = Response::new(Body::new(TimeoutBody::new(backend.upstream.idle(), body)));
-    (*response.status_mut(), *response.headers_mut()) = (head.status, head.headers);
+    *response.status_mut() = head.status;
+    *response.headers_mut() = head.headers;
     response
 }

@@ -18,7 +18,8 @@ pub(super) fn rename_model(call: &mut Call, operation: Option<Operation>, models
     if let Some(name) = name
         && let Some(body) = with_model(&call.body, &name)
     {
-        (call.model, call.body) = (name, body);
+        call.model = name;
+        call.body = body;
     }
 }
 
@@ -35,13 +36,16 @@ pub(super) fn rename_fallbacks(fallbacks: &mut Cow<'_, [String]>, models: &Model
 fn profile_for(model: &str, models: &Models, access: ModelAccess<'_>) -> Option<String> {
     let is_usable = |name: &str| {
         let mut backends = models.get(name).into_iter().flat_map(|routes| routes.all());
-        backends.any(|it| it.configured.serves_native(NativeApi::Bedrock)) && access.allows(name)
+        backends.any(|backend| backend.configured.serves_native(NativeApi::Bedrock)) && access.allows(name)
     };
     if is_usable(model) {
         return None;
     }
+
     let configured = models.all().map(|backend| &backend.configured);
-    let named = configured.filter(|it| profile_model(it.upstream_model.as_ref().unwrap_or(&it.model)) == Some(model));
+    let named = configured.filter(|deployment| {
+        profile_model(deployment.upstream_model.as_ref().unwrap_or(&deployment.model)) == Some(model)
+    });
     let prefixed = BEDROCK_REGIONS.iter().map(|region| format!("{region}.{model}"));
-    named.map(|it| it.model.clone()).chain(prefixed).find(|name| is_usable(name))
+    named.map(|deployment| deployment.model.clone()).chain(prefixed).find(|name| is_usable(name))
 }

@@ -24,7 +24,9 @@ pub(super) fn unknown_model(model: &str) -> Refusal {
 
 /// Returns the error for a request that no deployment was asked to admit.
 pub(super) fn unavailable_model(model: &str, routes: &Routes<Backend>, path: &str) -> Refusal {
-    let Some(other) = routes.all().find(|it| !it.configured.serves(path)) else { return unknown_model(model) };
+    let Some(other) = routes.all().find(|backend| !backend.configured.serves(path)) else {
+        return unknown_model(model);
+    };
     let apis = other.configured.describe_apis();
     let message = format!("The model `{model}` is served through {apis}, and quotum does not translate between APIs.");
     Refusal::invalid(StatusCode::NOT_FOUND, message, Some("model"), Some("model_not_found"))
@@ -35,7 +37,9 @@ pub(super) fn unknown_url(head: &Parts, with_uncharged: bool) -> Refusal {
     if let Some(refusal) = websocket(head).or_else(|| other_api(head)) {
         return refusal;
     }
-    let (method, path) = (&head.method, head.uri.path());
+
+    let method = &head.method;
+    let path = head.uri.path();
     let endpoint = ApiPath::of(path).endpoint;
     let unmetered = if !is_uncharged(endpoint) {
         None
@@ -46,6 +50,7 @@ pub(super) fn unknown_url(head: &Parts, with_uncharged: bool) -> Refusal {
             "This endpoint is disabled because its usage cannot be metered. Set `proxy.uncharged: true` to enable it.",
         )
     };
+
     not_found(match reason(head).as_deref().or(unmetered) {
         Some(reason) => format!("{method} {path} is not served. {reason}"),
         None => {
@@ -58,6 +63,7 @@ pub(super) fn method_not_allowed(head: &Parts) -> Refusal {
     if let Some(refusal) = websocket(head) {
         return refusal;
     }
+
     let mut message = format!("Method {} is not allowed for {}.", head.method, head.uri.path());
     message.extend(reason(head).map(|reason| format!(" {reason}")));
     Refusal::invalid(StatusCode::METHOD_NOT_ALLOWED, message, None, Some("method_not_supported"))
@@ -75,14 +81,19 @@ fn websocket(head: &Parts) -> Option<Refusal> {
         head.headers.get(header::UPGRADE).is_some_and(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket"))
             || head.headers.contains_key(header::SEC_WEBSOCKET_VERSION)
             || (is_realtime && matches!(head.method, Method::GET | Method::CONNECT));
+
     let message = "WebSocket is not supported. Use HTTP requests, or connect to the provider directly.";
     is_handshake.then(|| Refusal::invalid(StatusCode::UPGRADE_REQUIRED, message, None, Some("websocket_not_supported")))
 }
 
 /// Explains a request for a list, which no setting enables.
 fn reason(head: &Parts) -> Option<String> {
+    if head.method != Method::GET {
+        return None;
+    }
+
     let endpoint = ApiPath::of(head.uri.path()).endpoint.trim_end_matches('/');
-    let objects = listed_objects(endpoint).filter(|_| head.method == Method::GET)?;
+    let objects = listed_objects(endpoint)?;
     Some(format!("Listing {objects} is disabled because it would show those of other callers. Request one by its id."))
 }
 

@@ -34,6 +34,7 @@ impl Session {
             let json = path.iter().try_fold(body.clone(), |json, name| field(&json, name).map(Bytes::from))?;
             of_id(serde_json::from_slice::<String>(&json).ok()?.as_bytes())
         };
+
         let in_header = HEADERS.iter().find_map(|name| of_id(headers.get(*name)?.as_bytes()));
         in_header.or_else(|| FIELDS.iter().find_map(in_body))
     }

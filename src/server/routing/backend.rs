@@ -53,23 +53,30 @@ impl Backend {
             burst_wait: configured.burst_wait,
             profile: configured.provider,
         };
+
         let learned = previous.map(|previous| &previous.limits);
         let mut limits =
             deployment::Deployment::with_cache_refunds(handle, settings, learned, configured.refunds_cached_input);
         limits.has_default_wait = configured.has_default_wait;
+
         let supports_stream_options = AtomicBool::new(configured.stream_options);
-        let accounts = previous.filter(|_| configured.access.is_passthrough).map(|it| Arc::clone(&it.accounts));
-        let is_same = |it: &&Self| {
-            (&it.configured.upstream, &it.configured.upstream_model)
-                == (&configured.upstream, &configured.upstream_model)
+        let accounts = match previous {
+            Some(previous) if configured.access.is_passthrough => Arc::clone(&previous.accounts),
+            _ => Arc::default(),
         };
+        let has_same_model = |previous: &&Self| {
+            previous.configured.upstream == configured.upstream
+                && previous.configured.upstream_model == configured.upstream_model
+        };
+        let first_outputs = previous.filter(has_same_model).map(|previous| Arc::clone(&previous.first_outputs));
+
         Self {
-            first_outputs: previous.filter(is_same).map(|it| Arc::clone(&it.first_outputs)).unwrap_or_default(),
+            first_outputs: first_outputs.unwrap_or_default(),
             configured,
             limits,
             budgets,
             upstream: Arc::new(upstream),
-            accounts: accounts.unwrap_or_default(),
+            accounts,
             supports_stream_options,
         }
     }
@@ -92,7 +99,8 @@ impl Backend {
 
     /// Returns the key of one model's or one tier's pauses in an account, unless all its requests share their limits.
     pub(in crate::server) fn model_account(&self, account: u64, routed: &str, prompts: &Prompts) -> Option<u64> {
-        let model = self.wildcard_of_models().map(|it| it.upstream_model(routed).map(|name| normalized(&name)));
+        let model =
+            self.wildcard_of_models().map(|wildcard| wildcard.upstream_model(routed).map(|name| normalized(&name)));
         let account = self.configured.access.is_passthrough.then_some(account);
         (model.is_some() || prompts.has_own_tier)
             .then(|| BuildHasherDefault::<DefaultHasher>::default().hash_one((account, model, prompts.has_own_tier)))
@@ -123,13 +131,15 @@ impl Backend {
         &self,
         sender: Sender,
         mark: Option<UsageSnapshot>,
-        (response, text): (&Response<B>, &str),
+        response: &Response<B>,
+        text: &str,
         claim: Claim,
     ) -> Option<Shortage> {
         let refusal = (response.status() == StatusCode::TOO_MANY_REQUESTS).then_some(text);
         // The response describes one of many accounts or models, so it must not lower the limit that they share.
         let is_shared = self.configured.access.is_passthrough || self.wildcard_of_models().is_some();
         let (mark, refusal) = if is_shared { (None, None) } else { (mark, refusal) };
+
         let caller = (!sender.is_only_caller).then_some(sender.id);
         self.limits.profile.learn_from(caller, &self.limits.handle, mark, (response.headers(), refusal), claim)
     }

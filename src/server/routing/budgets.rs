@@ -37,6 +37,7 @@ pub(in crate::server) fn check_unpriced(payers: &[&BudgetPayer], dry_run: &DryRu
     if payers.iter().any(|payer| !payer.is_observed) {
         return Err(Blocked::UnpricedEndpoint);
     }
+
     for (at, payer) in payers.iter().enumerate() {
         if payers[..at].iter().all(|earlier| earlier.owner != payer.owner) {
             dry_run.count(&payer.owner, DryRun::NO_PRICE);
@@ -59,15 +60,19 @@ impl Backend {
     /// attempts, which are not counted again.
     pub(super) fn count_dry_run(
         &self,
-        (request, bill): (&Request<'_>, Bill<'_>),
+        request: &Request<'_>,
+        bill: Bill<'_>,
         spend: Option<&Spend>,
-        (counted, dry_run): (&mut Vec<Owner>, &DryRun),
+        counted: &mut Vec<Owner>,
+        dry_run: &DryRun,
     ) -> Vec<(Owner, String)> {
-        let mut new = Vec::new();
-        let observed = self.payers(bill).filter(|payer| payer.is_observed);
-        let unpriced = observed.filter(|_| spend.is_none() && self.price(request, bill).is_err());
+        // The price is looked up only if some budget is observed.
+        let is_unpriced = || spend.is_none() && self.price(request, bill).is_err();
+        let unpriced = self.payers(bill).filter(|payer| payer.is_observed && is_unpriced());
         let unpriced = unpriced.map(|payer| (&payer.owner, DryRun::NO_PRICE.to_owned()));
         let exceeded = spend.into_iter().flat_map(Spend::exceeded);
+
+        let mut new = Vec::new();
         for (owner, limit) in exceeded.map(|(owner, quota)| (owner, DryRun::name("usd", quota))).chain(unpriced) {
             if !counted.contains(owner) {
                 dry_run.count(owner, &limit);
@@ -81,7 +86,10 @@ impl Backend {
     /// Returns the other limits that an attempt exceeds, which it can only in a dry run.
     pub(in crate::server) fn exceeded_limits(&self, slot: Option<&Slot>) -> Vec<(Owner, String)> {
         let standings = (self.configured.mode == Mode::Observe).then(|| self.limits.handle.standings());
-        let quotas = standings.iter().flatten().filter(|it| it.debt > 0 || it.used > it.limit).map(|it| Some(it.quota));
+        let exceeded =
+            standings.iter().flatten().filter(|standing| standing.debt > 0 || standing.used > standing.limit);
+        let quotas = exceeded.map(|standing| Some(standing.quota));
+        // `None` stands for the limit on requests in flight.
         let all = quotas.chain(slot.is_some_and(Slot::is_over_limit).then_some(None));
         all.map(|quota| (Owner::Deployment(self.configured.id.as_str().into()), DryRun::of(quota))).collect()
     }
@@ -95,13 +103,14 @@ impl Backend {
         if (self.budgets.is_empty() && bill.payers.is_empty()) || prompts.are_only_counted() {
             return Ok(None);
         }
-        Ok(self.quote_without_budgets((call, prompts), bill)?.for_budgets()?.map(Spend::new))
+        Ok(self.quote_without_budgets(call, prompts, bill)?.for_budgets()?.map(Spend::new))
     }
 
     /// Prices a request, whether or not a budget is charged for it.
     pub(in crate::server) fn quote_without_budgets(
         &self,
-        (call, prompts): (&Call, &Prompts),
+        call: &Call,
+        prompts: &Prompts,
         Bill { model, path, bulk, .. }: Bill<'_>,
     ) -> Result<Quote, Blocked> {
         let model = || self.model_for(call, model).map_or_else(|| model.to_owned(), String::from);

@@ -111,15 +111,30 @@ pub(in crate::server) struct Failover<'a> {
     pub(in crate::server) is_interrupted: bool,
 }
 
+/// The models that a request may try, in one version of the settings.
+pub(in crate::server) struct Choices<'a> {
+    pub(in crate::server) models: &'a Models,
+    /// The deployments of the requested model.
+    pub(in crate::server) routes: &'a Routes<Backend>,
+    pub(in crate::server) fallbacks: &'a [String],
+    /// Orders the deployments of a model that has session affinity.
+    pub(in crate::server) session: Option<Session>,
+    pub(in crate::server) version: SettingsVersion<'a>,
+}
+
 fn levels(routes: &Routes<Backend>, session: Option<Session>) -> Levels<'_, Backend> {
-    session.map_or_else(|| routes.levels(), |session| routes.ranked(|to| session.distance_to(&to.configured.id)))
+    match session {
+        Some(session) => routes.ranked(|backend| session.distance_to(&backend.configured.id)),
+        None => routes.levels(),
+    }
 }
 
 impl<'a> Failover<'a> {
     pub(in crate::server) fn new(
-        (models, routes, version): (&'a Models, &'a Routes<Backend>, SettingsVersion<'a>),
-        (fallbacks, session): (&'a [String], Option<Session>),
-        (request, bill, callers): (Request<'a>, Bill<'a>, &'a CallerAdmission<'a>),
+        Choices { models, routes, fallbacks, session, version }: Choices<'a>,
+        request: Request<'a>,
+        bill: Bill<'a>,
+        callers: &'a CallerAdmission<'a>,
         progress: Progress,
         telemetry: &'a Telemetry,
     ) -> Self {
@@ -131,6 +146,7 @@ impl<'a> Failover<'a> {
             .with_fallbacks(!fallbacks.is_empty())
             .sole_option(fallbacks.is_empty() && routes.all().nth(1).is_none());
         search.skip_to(progress.first_rank);
+
         let tried_fallbacks = progress.first_rank.saturating_sub(1);
         Self {
             models,
@@ -160,8 +176,14 @@ impl<'a> Failover<'a> {
     /// Counts and returns the observed budgets that would have rejected this attempt, once for each request.
     pub(in crate::server) fn count_dry_run(&mut self, granted: &Granted<'_>) -> Vec<(Owner, String)> {
         let bill = Bill { model: self.model(), ..self.bill };
-        let counts = (&mut self.progress.exceeded, self.telemetry.dry_run());
-        granted.candidate.to.count_dry_run((&self.request, bill), granted.spend.as_deref(), counts)
+        let counted = &mut self.progress.exceeded;
+        granted.candidate.to.count_dry_run(
+            &self.request,
+            bill,
+            granted.spend.as_deref(),
+            counted,
+            self.telemetry.dry_run(),
+        )
     }
 
     /// Reserves at the first untried deployment or fallback that admits the request. If none does, waits at all that
@@ -186,6 +208,7 @@ impl<'a> Failover<'a> {
             self.tried_fallbacks += 1;
             self.switch_to(Model { name, rank: self.tried_fallbacks });
         }
+
         // Boxed, so that this rare path does not enlarge the future of every request.
         match Box::pin(self.search.wait()).await {
             None => Box::pin(self.search.try_hung()).await,
@@ -207,7 +230,8 @@ impl<'a> Failover<'a> {
         retries: u32,
         retry_after: Option<Duration>,
     ) -> Option<Granted<'a>> {
-        let (model, retried) = (self.search.model(), self.retried());
+        let model = self.search.model();
+        let retried = self.retried();
         if matches!(outcome, AttemptOutcome::Unavailable | AttemptOutcome::Failed) && retried < retries {
             let granted = self.search.next().await;
             // Moving a request that was not executed to an untried deployment is not a retry.
@@ -217,14 +241,17 @@ impl<'a> Failover<'a> {
             if granted.is_some() {
                 return granted;
             }
+
             let backoff = (INITIAL_BACKOFF * (1 << retried.min(4))).min(MAX_BACKOFF);
-            tokio::time::sleep(retry_after.filter(|it| *it <= MAX_RETRY_AFTER).unwrap_or_default().max(backoff)).await;
+            let requested = retry_after.filter(|delay| *delay <= MAX_RETRY_AFTER).unwrap_or_default();
+            tokio::time::sleep(requested.max(backoff)).await;
             self.switch_to(model);
         } else if !outcome.is_unexecuted() {
             // The request may only go on to a further fallback, not to a deployment that it has passed over.
             self.progress.first_rank = model.rank + 1;
             self.search.skip_to(model.rank + 1);
         }
+
         self.reserve().await
     }
 
@@ -263,11 +290,13 @@ impl<'a> Failover<'a> {
         retries: Option<u32>,
         earlier: usize,
     ) -> bool {
-        let (failing, model) = (&route.to.configured.failing, self.search.model());
+        let failing = &route.to.configured.failing;
+        let model = self.search.model();
         let retries =
             retries.unwrap_or_else(|| failing.retries_after.values().copied().fold(failing.retries, u32::max));
         let (routes, earlier) =
             if model.rank == 0 { (Some(self.routes), earlier) } else { (self.models.get(model.name), 0) };
+
         self.retried() < retries
             || model.rank < self.fallbacks.len()
             || routes.is_some_and(|routes| routes.all().nth(earlier + 1).is_some())

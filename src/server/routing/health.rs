@@ -116,18 +116,23 @@ impl Health {
     /// breakers.
     pub(in crate::server) fn enter(&self, caller: u64) -> Availability {
         let Some(mut state) = self.existing() else { return Availability::Available };
-        let (state, now) = (&mut *state, Instant::now());
+        let state = &mut *state;
+        let now = Instant::now();
         let availability = state.availability(caller, now);
-        if availability == Availability::Available {
-            state.connections.probe(now);
-            // A caller whose own breaker is open must not use up the probe of the shared breaker.
+        if availability != Availability::Available {
+            return availability;
+        }
+
+        state.connections.probe(now);
+        // A caller whose own breaker is open must not use up the probe of the shared breaker.
+        let own = state.callers.get_mut(&caller).map(|record| &mut record.breaker);
+        own.filter(|own| own.is_open()).unwrap_or(&mut state.shared).probe(now);
+
+        // A probe of a hung upstream costs its request, and stays open to show a recovery. So they are rare.
+        if self.is_hung() {
             let own = state.callers.get_mut(&caller).map(|record| &mut record.breaker);
-            own.filter(|own| own.is_open()).unwrap_or(&mut state.shared).probe(now);
-            // A probe of a hung upstream costs its request, and stays open to show a recovery. So they are rare.
-            if self.is_hung() {
-                let own = state.callers.get_mut(&caller).map(|record| &mut record.breaker);
-                let open = own.into_iter().chain([&mut state.shared]).filter(|it| it.is_open());
-                open.for_each(|breaker| breaker.open(now, MAX_PROBE_DELAY));
+            for breaker in own.into_iter().chain([&mut state.shared]).filter(|breaker| breaker.is_open()) {
+                breaker.open(now, MAX_PROBE_DELAY);
             }
         }
         availability
@@ -135,9 +140,12 @@ impl Health {
 
     /// Records a request that ends now without output, and returns the upstream's [`Silence`] after this many `outputs`.
     pub(in crate::server) fn extend_silence(&self, outputs: u64, sent: Instant) -> Duration {
-        let (mut state, now) = (self.create(), Instant::now());
-        let earlier = state.silence.filter(|it| it.outputs == outputs);
-        let length = earlier.map_or(Duration::ZERO, |it| it.length + (now - it.until.max(sent))).max(now - sent);
+        let mut state = self.create();
+        let now = Instant::now();
+
+        let earlier = state.silence.filter(|silence| silence.outputs == outputs);
+        let extended = earlier.map_or(Duration::ZERO, |earlier| earlier.length + (now - earlier.until.max(sent)));
+        let length = extended.max(now - sent);
         state.silence = Some(Silence { outputs, length, until: now });
         length
     }
@@ -192,11 +200,16 @@ impl Health {
         let Some(mut state) = self.existing() else { return };
         let now = Instant::now();
         state.worked_after = state.worked_after.max(sent_after);
-        if std::mem::take(&mut state.shared).is_open() || !state.tally.outlasts_success(now) {
+
+        let was_open = state.shared.is_open();
+        state.shared = Breaker::default();
+        if was_open || !state.tally.outlasts_success(now) {
             state.tally = Tally::default();
         }
+
         if let Some(record) = state.callers.get_mut(&caller) {
-            (record.breaker, record.streak) = (Breaker::default(), None);
+            record.breaker = Breaker::default();
+            record.streak = None;
             if !record.tally.outlasts_success(now) {
                 record.tally = Tally::default();
                 if left(record.paused_until, now).is_none() {
@@ -204,6 +217,7 @@ impl Health {
                 }
             }
         }
+
         if left(state.next_sweep, now).is_none() {
             state.callers.retain(|_, record| record.expires > now);
             state.next_sweep = Some(now + MAX_PROBE_DELAY);
@@ -223,19 +237,25 @@ impl Health {
         rule: Option<Rule>,
         pause: Option<Duration>,
     ) -> Option<Duration> {
-        let (mut state, now) = (self.create(), Instant::now());
-        state.count_for_caller(caller, self.failures.fetch_add(1, Ordering::Relaxed) + 1, (rule, pause), now);
+        let mut state = self.create();
+        let now = Instant::now();
+        let number = self.failures.fetch_add(1, Ordering::Relaxed) + 1;
+        state.count_for_caller(caller, number, rule, pause, now);
         if let Some(rule) = rule {
             state.count_for_all(caller, rule, now);
         }
-        let pause = pause.filter(|_| state.is_evidence(caller, now))?;
+
+        let pause = pause?;
+        if !state.is_evidence(caller, now) {
+            return None;
+        }
         let others = state.callers.iter().filter(|(other, _)| **other != caller && state.is_evidence(**other, now));
         others.filter_map(|(_, other)| left(other.paused_until, now)).max().map(|other| other.min(pause))
     }
 
     /// Like [`Health::failed`], for a failure that says nothing about other callers.
     pub(in crate::server) fn failed_alone(&self, caller: u64, rule: Option<Rule>, pause: Option<Duration>) {
-        self.create().count_for_caller(caller, 0, (rule, pause), Instant::now());
+        self.create().count_for_caller(caller, 0, rule, pause, Instant::now());
     }
 
     fn existing(&self) -> Option<MutexGuard<'_, State>> {
@@ -262,10 +282,18 @@ impl State {
     fn record(&mut self, caller: u64, now: Instant) -> &mut Record {
         if self.callers.len() >= MAX_CALLERS && !self.callers.contains_key(&caller) {
             let oldest = self.callers.iter().min_by_key(|(_, record)| record.expires).map(|(caller, _)| *caller);
-            oldest.and_then(|oldest| self.callers.remove(&oldest));
+            if let Some(oldest) = oldest {
+                self.callers.remove(&oldest);
+            }
         }
-        let (breaker, tally) = Default::default();
-        self.callers.entry(caller).or_insert(Record { breaker, tally, streak: None, paused_until: None, expires: now })
+
+        self.callers.entry(caller).or_insert(Record {
+            breaker: Breaker::default(),
+            tally: Tally::default(),
+            streak: None,
+            paused_until: None,
+            expires: now,
+        })
     }
 
     /// Returns whether a caller's failures are evidence of an upstream problem. They are not if it keeps failing, or is
@@ -282,7 +310,8 @@ impl State {
         &mut self,
         caller: u64,
         number: u64,
-        (rule, pause): (Option<Rule>, Option<Duration>),
+        rule: Option<Rule>,
+        pause: Option<Duration>,
         now: Instant,
     ) {
         let record = self.record(caller, now);
@@ -294,6 +323,7 @@ impl State {
             record.tally = Tally::default();
             record.breaker.open(now, rule.cooldown.unwrap_or(INITIAL_PROBE_DELAY));
         }
+
         let ends = [record.paused_until, record.breaker.next_probe, record.tally.until];
         record.expires = ends.into_iter().flatten().fold(now, Instant::max) + RETENTION;
     }
@@ -303,7 +333,10 @@ impl State {
         let mut tally = std::mem::take(&mut self.tally);
         tally.add(caller, rule, now);
         tally.counts.retain(|caller, _| self.is_evidence(*caller, now));
-        let (total, worst) = (tally.total(), tally.counts.values().copied().max().unwrap_or(0));
+
+        let total = tally.total();
+        let worst = tally.counts.values().copied().max().unwrap_or(0);
+
         let cooldown = rule.cooldown.unwrap_or(INITIAL_PROBE_DELAY);
         if total <= rule.allowed || total == worst {
             self.tally = tally;
@@ -343,7 +376,9 @@ impl Breaker {
 impl Tally {
     /// Counts a failure, and returns the total.
     fn add(&mut self, caller: u64, rule: Rule, now: Instant) -> u32 {
-        if let Some(window) = rule.window.filter(|_| left(self.until, now).is_none()) {
+        if let Some(window) = rule.window
+            && left(self.until, now).is_none()
+        {
             *self = Self { counts: BTreeMap::new(), until: Some(now + window) };
         }
         let count = self.counts.entry(caller).or_default();

@@ -28,6 +28,7 @@ impl Models {
     pub(in crate::server) fn new(deployments: impl IntoIterator<Item = (Box<Backend>, Priority)>) -> Self {
         let deployments = Vec::from_iter(deployments);
         let providers = OriginProviders::of(deployments.iter().map(|(backend, _)| &*backend.configured));
+
         let mut named: BTreeMap<String, Vec<_>> = BTreeMap::new();
         let mut patterns: Vec<(Wildcard, Vec<_>)> = Vec::new();
         let mut limited: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
@@ -46,6 +47,7 @@ impl Models {
                 None => patterns.push((wildcard, vec![(backend, priority)])),
             }
         }
+
         patterns.sort_by_key(|(wildcard, _)| Reverse(wildcard.specificity()));
         Self {
             providers,
@@ -71,21 +73,30 @@ impl Models {
         if self.patterns.is_empty() || self.named.contains_key(name) {
             return None;
         }
+
         let (_, matched) = pattern::find(&self.patterns, name)?;
-        matched.all().map(|backend| &backend.configured).filter(|it| !it.is_limited()).find_map(|unlimited| {
-            let sent = unlimited.access.wildcard.as_ref()?.upstream_model(name)?;
-            let id = normalized(&sent);
-            let limits = |it: &Deployment, other: &str| {
-                let of_pattern = it.access.wildcard.as_ref().and_then(|wildcard| wildcard.upstream_model(other));
-                it.is_limited() && is_same_account(it, unlimited) && of_pattern.is_none_or(|it| normalized(&it) == id)
-            };
-            // Limited patterns have no entry in the index.
-            let route = name.strip_suffix(&sent).unwrap_or_default();
-            let spelled = [route, "", "models/", "google/"].into_iter().map(|prefix| format!("{prefix}{id}"));
-            self.limited.get(&id).into_iter().flatten().cloned().chain(spelled).find(|other| {
-                self.get(other).is_some_and(|routes| routes.all().any(|backend| limits(&backend.configured, other)))
-                    && self.outranks(other, name)
-            })
+        let mut unlimited =
+            matched.all().map(|backend| &backend.configured).filter(|deployment| !deployment.is_limited());
+        unlimited.find_map(|unlimited| self.limited_name_at(unlimited, name))
+    }
+
+    /// Does [`Models::limited_name`] for one `unlimited` deployment whose wildcard matches `name`.
+    fn limited_name_at(&self, unlimited: &Deployment, name: &str) -> Option<String> {
+        let sent = unlimited.access.wildcard.as_ref()?.upstream_model(name)?;
+        let id = normalized(&sent);
+        let limits = |deployment: &Deployment, other: &str| {
+            let of_pattern = deployment.access.wildcard.as_ref().and_then(|wildcard| wildcard.upstream_model(other));
+            deployment.is_limited()
+                && is_same_account(deployment, unlimited)
+                && of_pattern.is_none_or(|model| normalized(&model) == id)
+        };
+
+        // Limited patterns have no entry in the index.
+        let route = name.strip_suffix(&sent).unwrap_or_default();
+        let spelled = [route, "", "models/", "google/"].into_iter().map(|prefix| format!("{prefix}{id}"));
+        self.limited.get(&id).into_iter().flatten().cloned().chain(spelled).find(|other| {
+            self.get(other).is_some_and(|routes| routes.all().any(|backend| limits(&backend.configured, other)))
+                && self.outranks(other, name)
         })
     }
 

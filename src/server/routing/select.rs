@@ -52,10 +52,10 @@ impl Candidate for Route<Backend> {
 
     fn enter(&self, request: &Request<'_>, model: &str, has_waited: bool) -> Availability {
         let accounts = accounts(&self.to, request, model);
-        has_waited
-            .then(|| pause(self, request, accounts))
-            .flatten()
-            .unwrap_or_else(|| self.to.accounts.restrict(self.health.enter(request.sender), accounts, request.sender))
+        if has_waited && let Some(paused) = pause(self, request, accounts) {
+            return paused;
+        }
+        self.to.accounts.restrict(self.health.enter(request.sender), accounts, request.sender)
     }
 }
 
@@ -70,6 +70,7 @@ fn pause(route: &Route<Backend>, request: &Request<'_>, accounts: Accounts) -> O
         .pause()
         .max(route.health.pause_of(request.sender))
         .max(route.to.accounts.pause_of(accounts, request.sender));
+
     // Providers rate-limit token counting separately, so pauses do not apply to it.
-    left.filter(|_| !request.prompts.are_only_counted()).map(Availability::Paused)
+    if request.prompts.are_only_counted() { None } else { left.map(Availability::Paused) }
 }

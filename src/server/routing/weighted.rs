@@ -77,6 +77,7 @@ impl<T> Routes<T> {
             let rank = |route: &Route<T>| (distance(&route.to) / f64::from(route.weight.max(1))).to_bits();
             ranked.extend(level.all.iter().map(|route| ((order, route.weight == 0, rank(route)), route)));
         }
+
         ranked.sort_by_key(|(rank, _)| Reverse(*rank));
         Levels::Ranked(ranked.into_iter().map(|(_, route)| route).collect())
     }
@@ -160,14 +161,18 @@ fn turns(weights: &[u32]) -> Vec<usize> {
     let mut weights: Vec<i64> = weights.iter().map(|weight| i64::from(*weight)).collect();
     let total: i64 = weights.iter().sum();
     if total > MAX_SCHEDULE_LEN {
-        weights.iter_mut().for_each(|weight| *weight = (*weight * MAX_SCHEDULE_LEN / total).max(1));
+        for weight in &mut weights {
+            *weight = (*weight * MAX_SCHEDULE_LEN / total).max(1);
+        }
     }
+
     // Dividing by the GCD shortens the schedule: weights 200 and 100 need only three entries.
     let common = weights.iter().copied().fold(0, gcd).max(1);
     let weights: Vec<i64> = weights.iter().map(|weight| weight / common).collect();
     if weights.iter().all(|weight| *weight == 1) {
         return (0..weights.len()).collect();
     }
+
     let total: i64 = weights.iter().sum();
     let mut credits = vec![0; weights.len()];
     let mut turns = Vec::new();

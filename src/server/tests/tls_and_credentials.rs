@@ -101,8 +101,7 @@ impl Port {
     async fn new(router: Router) -> Self {
         let (folder, config, certificate) = certified();
         let tls = Arc::new(Tls::new(config.proxy.tls.clone().unwrap().certified).unwrap());
-        let files =
-            watched_files::files(&config, None, &Arc::new(Credentials::new(&[])), None, [Some(&tls), None], None);
+        let files = watched_files::files(&config, None, &Arc::new(Credentials::new(&[])), None, Some(&tls), None, None);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let at = listener.local_addr().unwrap();
         let (stop, stopped) = watch::channel(false);
@@ -301,7 +300,7 @@ async fn api_keys_reload_and_an_empty_file_is_rejected() {
     // A LiteLLM master key is not in the reloaded file, and must survive reloads.
     config.proxy.fixed_credentials = vec![crate::config::Secret::new("fixed")];
     let credentials = Arc::new(Credentials::new(&config.proxy.credentials));
-    let files = watched_files::files(&config, None, &credentials, None, [None; 2], None);
+    let files = watched_files::files(&config, None, &credentials, None, None, None, None);
     let accepts = |credential: &str| {
         let mut headers = HeaderMap::new();
         headers.insert("x-api-key", credential.parse().unwrap());

@@ -95,6 +95,7 @@ impl Activity {
         let now = self.now_ms();
         let left =
             |since: u64, within: Duration| within.saturating_sub(Duration::from_millis(now.saturating_sub(since)));
+
         let stalled = self.stalled_ms.load(Ordering::Relaxed);
         if stalled != 0 {
             return match left(stalled - 1, bounds.unread) {
@@ -102,11 +103,13 @@ impl Activity {
                 left => Verdict::Wait(left.min(bounds.header)),
             };
         }
+
         // Nothing wakes this task when headers start to arrive or a write stalls, so check often enough to notice.
         let soon = bounds.header.min(bounds.unread);
         if !self.is_idle() {
             return Verdict::Wait(soon);
         }
+
         let since = self.since_ms.load(Ordering::Relaxed);
         let wrote = since.max(self.wrote_ms.load(Ordering::Relaxed));
         let (since, within, verdict) = match (self.state.load(Ordering::Relaxed), self.http2.load(Ordering::Relaxed)) {
@@ -158,6 +161,7 @@ impl Activity {
             let _ = self.stalled_ms.compare_exchange(0, now, Ordering::Relaxed, Ordering::Relaxed);
             return;
         }
+
         if self.stalled_ms.load(Ordering::Relaxed) != 0 {
             self.stalled_ms.store(0, Ordering::Relaxed);
         }

@@ -67,11 +67,14 @@ impl http_body::Body for TimedRequestBody {
             }
             return Poll::Ready(frame.map(|frame| frame.map_err(BoxError::from)));
         }
-        if !std::mem::replace(&mut this.was_polled, true) {
+
+        if !this.was_polled {
+            this.was_polled = true;
             // Most bodies arrive together with their headers, so polling once more is cheaper than setting a timer.
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
+
         let timers = this.timers.get_or_insert_with(|| {
             let deadline = Instant::now() + this.total_timeout;
             Timers { deadline, idle_timer: Box::pin(tokio::time::sleep_until(deadline)), got_chunk: true }
@@ -120,6 +123,7 @@ impl http_body::Body for TrackedResponseBody {
                 frame => return Poll::Ready(frame),
             },
         };
+
         ready!(after.poll(cx));
         Poll::Ready(this.broken.take().map(|(_, error)| Err(error)))
     }

@@ -71,6 +71,7 @@ impl ReadAhead {
         if passed == 0 {
             return false;
         }
+
         buf.put_slice(&self.bytes[..passed]);
         self.bytes.copy_within(passed.., 0);
         self.len -= passed;
@@ -86,15 +87,18 @@ impl<I: AsyncRead + AsyncWrite + Unpin> AsyncRead for TrackedIo<I> {
             let _ = Pin::new(&mut this.io).poll_write(cx, HEADER_TIMEOUT_RESPONSE);
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
+
         let before = buf.filled().len();
         if let Some(closed) = &mut this.closed {
             return closed.poll(cx).map(Ok);
         }
+
         let passed = this.ahead.pass(buf);
         match Pin::new(&mut this.io).poll_read(cx, buf) {
             Poll::Pending if passed => {}
             read => ready!(read)?,
         }
+
         let received = &buf.filled()[before..];
         if received.is_empty() && buf.remaining() > 0 && !this.activity.is_idle() {
             return this.closed.insert(Grace::start()).poll(cx).map(Ok);

@@ -96,10 +96,12 @@ pub(in crate::server) fn serve(
     let thread = config.threads.least_busy();
     // Enter the worker's runtime, so that the socket is registered and the task is spawned there.
     let _runtime_guard = thread.as_ref().map(|thread| thread.runtime.enter());
-    let io = match if thread.is_some() { io.moved_here() } else { Ok(io) } {
+    let moved = if thread.is_some() { io.moved_here() } else { Ok(io) };
+    let io = match moved {
         Ok(io) => io,
         Err(error) => return tracing::debug!(%from, %error, "failed to move the connection to a worker thread"),
     };
+
     // Separate task types for plain and TLS connections: a combined future would make every idle connection larger.
     match config.tls.clone() {
         None => connections.spawn(run_on_thread(thread.clone(), move || serve_http(io, from, endpoints, config, stop))),
@@ -129,6 +131,7 @@ async fn serve_tls(
         () = stopped(&mut stop) => return,
         accepted = handshake => accepted,
     };
+
     match accepted {
         Ok(Ok(io)) => serve_http(io, from, endpoints, config, stop).await,
         Ok(Err(error)) => tracing::debug!(%from, %error, "TLS handshake failed"),
@@ -149,16 +152,18 @@ pub(in crate::server) async fn serve_http<I>(
     let bounds = &config.bounds;
     let activity = Arc::new(Activity::new(config.leaving.clone()));
     let Some(io) = detect_version(io, &activity, bounds.header, &mut stop).await else { return };
+
     let service_activity = activity.clone();
     let total_timeout = bounds.body;
     let idle_timeout = bounds.body_idle;
     let service = service_fn(move |request: Request<Incoming>| {
         let in_flight = InFlight::new(&service_activity);
-        let response = endpoints
-            .call(request.map(|body| Body::new(TimedRequestBody::new(body, total_timeout, idle_timeout))), from);
+        let request = request.map(|body| Body::new(TimedRequestBody::new(body, total_timeout, idle_timeout)));
+        let response = endpoints.call(request, from);
         track_in_flight(response, in_flight)
     });
     let io = TokioIo::new(io);
+
     // Errors are ignored: they only mean that the caller disconnected or did not send valid HTTP.
     if activity.http2.load(Ordering::Relaxed) {
         let mut connection = Box::pin(http2(bounds).serve_connection(io, service));
@@ -166,6 +171,7 @@ pub(in crate::server) async fn serve_http<I>(
         let _ = drive(connection.as_mut(), &activity, &config, stop, goaway_due).await;
         return;
     }
+
     let connection = pin!(http1(bounds).serve_connection(io, service));
     if drive(connection, &activity, &config, stop, pending()).await.is_err_and(|error| error.is_parse_too_large()) {
         config.telemetry.turned_away("headers");
@@ -207,6 +213,7 @@ async fn detect_version<I: AsyncRead + Unpin>(
         () = stopped(stop) => return None,
         _ = begins => {}
     }
+
     if !io.read_ahead().is_empty() {
         activity.record_read(io.read_ahead());
     }
@@ -226,6 +233,7 @@ async fn drive<C: GracefulConnection>(
     // When the graceful shutdown began.
     let mut ending: Option<Instant> = None;
     let deadline = config.max_age.and_then(age::deadline);
+
     loop {
         let again = match (age::limit(activity.verdict(&config.bounds), deadline), ending) {
             (Verdict::WriteTimeout, _) => return Ok(()),
@@ -249,6 +257,7 @@ async fn drive<C: GracefulConnection>(
             },
             (Verdict::Wait(again), None) => again,
         };
+
         tokio::select! {
             biased;
             ended = connection.as_mut() => return ended,
