@@ -3,6 +3,7 @@
 //! Invariants: a request is sent within the window that it reserved in, and tokens that the upstream cannot have used
 //! are refunded.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::{Response, StatusCode};
@@ -283,7 +284,7 @@ impl Proxy {
 }
 
 /// Adds an attempt to the request's trace, which then receives the settlement of `charge`.
-fn begin_trace<'a>(outgoing: &Outgoing<'a>, served: &Backend, charge: &mut Charge) -> Option<&'a Trace> {
+fn begin_trace<'a>(outgoing: &Outgoing<'a>, served: &Backend, charge: &mut Charge) -> Option<&'a Arc<Trace>> {
     let Routed { head, call, to, .. } = *outgoing.routed;
     let trace = Trace::of(&head.parts)?;
     // Token counting uses no tokens, and has no record.
@@ -305,7 +306,7 @@ fn report_start(
     sent: &Result<UpstreamResponse, Failure>,
     watch: &mut OutputWatch,
     charge: &mut Charge,
-    trace: Option<&Trace>,
+    trace: Option<&Arc<Trace>>,
 ) {
     let status = sent.as_ref().map(Response::status);
     if status == Err(&Failure::Slow) {
