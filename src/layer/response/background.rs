@@ -121,8 +121,8 @@ impl Background {
         let (total, tokens) = match (outcome, usage, quote) {
             (Outcome::Reported, Some(usage), _) => {
                 let Usage { prompt: input, cached: cached_input, completion: output, .. } = usage;
-                let (_, written) = quote.map_or((0, 0), Quote::cache_use);
-                let cache_write = if quote.is_some() { written.min(input - cached_input) } else { 0 };
+                let cache_write =
+                    quote.map(Quote::cache_use).map_or(0, |(_, written)| written.min(input - cached_input));
                 caller = with_min_tokens(self.metering.discounted(usage), self.caller.min);
                 (
                     quote.map_or(bound, |quote| quote.cost_of(usage)),

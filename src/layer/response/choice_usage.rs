@@ -40,7 +40,8 @@ impl ChoiceUsage {
         let Report::Told(tally) = event.report else { return false };
         let ended = std::mem::take(&mut self.ended);
         let follows_one_choice = self.unreported > 0 && ended == 1;
-        let (Some(usage), true) = (tally.usage(), follows_one_choice) else {
+        let usage = if follows_one_choice { tally.usage() } else { None };
+        let Some(usage) = usage else {
             self.unreported = 0;
             return false;
         };
