@@ -21,8 +21,10 @@ impl Fleet {
         if !self.attached {
             return;
         }
+
         self.roster_budget = ROSTER_BUDGET;
         self.greet(self.roster.awaited());
+
         let owing: Vec<ReplicaId> =
             self.roster.peers().map(|(id, _)| id).filter(|id| self.roster.owes_ack(*id)).collect();
         for id in owing {
@@ -61,6 +63,7 @@ impl Fleet {
             peer.roster_tries = if self.roster.owes_ack(to) { peer.roster_tries.saturating_add(1) } else { 0 };
             peer.roster_sent = now;
         }
+
         self.send(Target::Replica(to), Message::Roster(message));
         if let Some(digest) = self.roster.digest() {
             self.send(Target::Replica(to), Message::Digest(digest));

@@ -34,7 +34,8 @@ pub(crate) struct Closed {
 
 impl Closed {
     pub(crate) fn describe(&self) -> Blocked {
-        let (Self { limit, quota, .. }, left) = (self, hours_and_minutes(self.left));
+        let Self { limit, quota, .. } = self;
+        let left = hours_and_minutes(self.left);
         let (cause, start) = match self.first_window {
             FirstWindow::Wait => {
                 (" with first_window: wait", "them with QUOTUM_FIRST_WINDOW=admit (gossip.first_window)")
@@ -42,6 +43,7 @@ impl Closed {
             FirstWindow::Admit => ("", "one pod before the others, or all pods of a static list together"),
         };
         let later = if quota.slices().release_steps > 1 { ". After that, it gets only the later releases" } else { "" };
+
         Blocked {
             who: limit.to_string(),
             why: format!(

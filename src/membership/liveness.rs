@@ -77,11 +77,15 @@ impl Peers {
         let Time { now, clock, .. } = time;
         if !self.by_id.contains_key(&contact.from) && self.by_id.len() >= MAX_MEMBERS {
             let stalest = self.by_id.iter().min_by_key(|(_, peer)| peer.last_seen).map(|(id, _)| *id);
-            stalest.and_then(|id| self.by_id.remove(&id));
+            if let Some(id) = stalest {
+                self.by_id.remove(&id);
+            }
         }
+
         let peer = self.by_id.entry(contact.from).or_default();
         peer.last_seen = now;
         peer.contact = Some(contact);
+
         if let Some(echo) = contact.echo.filter(|echo| *echo <= now) {
             let is_new = echo > peer.echo;
             peer.echo = peer.echo.max(echo);
@@ -93,12 +97,14 @@ impl Peers {
                 // A round-trip time sample includes the time that the peer took to reply, so the smallest sample is the
                 // best estimate. The estimate may rise by 1/16 per frame, in case the network has become slower.
                 peer.rtt_ms = if peer.rtt_ms == 0 { sample } else { sample.min(peer.rtt_ms + peer.rtt_ms / 16 + 1) };
+
                 // Keep the lowest estimate, until a rise is too large for a heartbeat to explain.
                 let estimate = Duration::from_millis(peer.rtt_ms);
                 let lowest = peer.network_round_trip.filter(|lowest| estimate <= *lowest + time.interval * 5 / 2);
                 peer.network_round_trip = Some(lowest.map_or(estimate, |lowest| lowest.min(estimate)));
             }
         }
+
         // On an idle link, the round trip includes the wait for a heartbeat, which a long interval makes seconds.
         let transit_ms = peer.rtt_ms.min(MAX_ROUND_TRIP.as_millis() as u64) / 2;
         peer.skew_ms = contact.sent_at.unix_ms() as i64 + transit_ms as i64 - clock.unix_ms() as i64;
@@ -129,6 +135,7 @@ impl Peers {
         let Some(peer) = self.by_id.get(&id) else { return false };
         let min_timeout = (time.interval * REACHABLE_TICKS).max(Duration::from_millis(300));
         let timeout = min_timeout + Duration::from_millis(4 * peer.rtt_ms);
+
         // The echo is the send time of our latest frame that the peer received. It is a raw reading of our clock, which
         // may have stepped backwards, so compare it with the raw clock.
         let echo_age = time.clock.min(now).since(peer.echo);
@@ -148,12 +155,14 @@ impl Peers {
         let fresh = self.by_id.iter().filter(|(id, _)| self.is_reachable(**id, time.now, time) && !gone(**id));
         let mut skews: Vec<i64> = fresh.map(|(_, peer)| peer.skew_ms).chain([0]).collect();
         skews.sort_unstable();
+
         let middle = skews.len() / 2;
         let median = match skews.len() {
             1 | 2 => None,
             odd if odd % 2 == 1 => Some(skews[middle]),
             _ => Some(i64::midpoint(skews[middle - 1], skews[middle])),
         };
+
         let tolerance = EPSILON.as_millis() as u64;
         self.clocks_off =
             median.map_or(0, |right| skews.iter().filter(|skew| i64::abs_diff(**skew, right) > tolerance).count());

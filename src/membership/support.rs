@@ -22,12 +22,16 @@ impl PeerSupport {
 
     /// Records peers whose metadata lacks the announcement, unless they have sent such a message.
     pub(crate) fn set_unsupported(&mut self, ids: &BTreeSet<ReplicaId>) {
-        ids.iter().for_each(|id| _ = self.known.entry(*id).or_insert(false));
+        for id in ids {
+            self.known.entry(*id).or_insert(false);
+        }
     }
 
     /// Records, for the peers about which nothing else is known, whether their wire version allows it.
     pub(crate) fn assume(&mut self, peers: impl Iterator<Item = (ReplicaId, bool)>) {
-        peers.for_each(|(id, is_supported)| _ = self.known.entry(id).or_insert(is_supported));
+        for (id, is_supported) in peers {
+            self.known.entry(id).or_insert(is_supported);
+        }
     }
 
     pub(crate) fn retain(&mut self, is_known: impl Fn(ReplicaId) -> bool) {

@@ -109,6 +109,7 @@ fn describe(subject: &Subject, amounts: &Amounts) -> Blocked {
         ),
         Cause::Reload => ("a reload has changed the limit".to_owned(), "no action is needed"),
     };
+
     Blocked {
         who: limit.to_owned(),
         why: format!("this pod has taken over {} {unit} of {limit}, because {cause}", amounts.listed),

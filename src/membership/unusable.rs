@@ -56,6 +56,7 @@ impl Unusable {
                 format!("The change of {limit} from {} to {amount} {unit} waits for up to {left}", quota.amount())
             }
         };
+
         let (why, resolve) = self.cause.describe(self.kind);
         Blocked { who: limit.to_string(), why: format!("{what}. {why}"), resolve }
     }

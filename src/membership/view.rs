@@ -39,6 +39,7 @@ impl Fleet {
         if !is_member || !roster.knows_all() || self.running_non_member().is_some() {
             return None;
         }
+
         let hashes = roster.peers().map(|(id, _)| id).chain([roster.me()]).map(|id| {
             let mut hash = StableHash::new();
             hash.write(&id.bits().to_le_bytes());

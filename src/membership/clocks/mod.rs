@@ -45,7 +45,10 @@ struct Dropped {
 impl Clocks {
     /// Returns the skew for which the frames from an address are being dropped.
     fn dropped_skew_ms(&self, addr: SocketAddr) -> Option<i64> {
-        self.dropped.get(&addr).filter(|it| it.last.since(it.first) >= CONFIRMED_AFTER).map(|it| it.skew_ms)
+        self.dropped
+            .get(&addr)
+            .filter(|dropped| dropped.last.since(dropped.first) >= CONFIRMED_AFTER)
+            .map(|dropped| dropped.skew_ms)
     }
 
     fn step_of(&self, id: ReplicaId) -> i64 {

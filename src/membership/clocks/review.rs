@@ -18,12 +18,13 @@ impl Fleet {
     /// address counts once, and only while none of its frames is accepted.
     #[cfg(feature = "cluster")]
     pub(crate) fn handle_untimely(&mut self, source: SocketAddr, contact: crate::message::Contact) {
-        let member = self.roster.address_of(contact.from).filter(|_| self.roster.is_member(contact.from));
+        let member = if self.roster.is_member(contact.from) { self.roster.address_of(contact.from) } else { None };
         let Some(addr) = member.or(self.roster.is_listed(source).then_some(source)) else { return };
+
         let skew_ms = (contact.sent_at.unix_ms() as i64).saturating_sub(self.time.clock.unix_ms() as i64);
         let last = self.time.now;
-        let series = self.clocks.dropped.get(&addr).filter(|it| rule::agree(it.skew_ms, skew_ms));
-        let first = series.map_or(last, |it| it.first);
+        let series = self.clocks.dropped.get(&addr).filter(|dropped| rule::agree(dropped.skew_ms, skew_ms));
+        let first = series.map_or(last, |dropped| dropped.first);
         self.clocks.dropped.insert(addr, super::Dropped { skew_ms, first, last });
     }
 
@@ -31,21 +32,27 @@ impl Fleet {
     pub(crate) fn review_clocks(&mut self) {
         let Self { clocks, roster, peers, time, .. } = self;
         clocks.dropped.retain(|addr, dropped| {
-            let is_accepted = roster.peers().any(|(id, it)| it.addr == *addr && peers.was_seen_recently(id, *time));
+            let is_accepted =
+                roster.peers().any(|(id, endpoint)| endpoint.addr == *addr && peers.was_seen_recently(id, *time));
             !is_accepted && time.now.since(dropped.last) < HEARD_FOR
         });
+
         let from_median = peers.compare_clocks(*time, |id| roster.is_gone(id));
         let is_large = |ms: &i64| u128::from(ms.unsigned_abs()) > EPSILON.as_millis() / 2;
         let is_in_doubt = from_median.as_ref().is_some_and(is_large) || !clocks.dropped.is_empty();
         let step_ms = clocks.step_ms;
-        let (mut from_majority, mut support) = (None, None);
+
+        let mut from_majority = None;
+        let mut support = None;
         if is_in_doubt || step_ms != 0 {
             let heard = self.heard_clocks();
             let peers = heard.len().max(self.roster.peers().count());
-            from_majority = Some(rule::offset_from_majority(&heard, peers)).filter(|ms| is_in_doubt && is_large(ms));
+            let offset = rule::offset_from_majority(&heard, peers);
+            from_majority = (is_in_doubt && is_large(&offset)).then_some(offset);
             support = (step_ms != 0).then(|| rule::support(step_ms, &heard, peers));
         }
-        let with_dropped = from_majority.filter(|_| !self.clocks.dropped.is_empty());
+
+        let with_dropped = if self.clocks.dropped.is_empty() { None } else { from_majority };
         self.roster.handle_clock(with_dropped.or(from_median));
         self.clocks.is_outvoted = from_majority.is_some() && self.roster.is_clock_off();
         self.clocks.is_step_confirmed = support == Some(Support::Majority);
@@ -56,12 +63,15 @@ impl Fleet {
     fn heard_clocks(&self) -> Vec<PeerClock> {
         let mut heard = BTreeMap::new();
         for (id, endpoint) in self.roster.peers() {
-            if let Some(peer) = self.peers.get(id).filter(|it| self.time.now.since(it.last_seen) < HEARD_FOR) {
+            if let Some(peer) = self.peers.get(id).filter(|peer| self.time.now.since(peer.last_seen) < HEARD_FOR) {
                 heard.insert(endpoint.addr, PeerClock { skew: peer.skew_ms, step: self.clocks.step_of(id) });
             }
         }
+
         for addr in self.clocks.dropped.keys() {
-            heard.extend(self.clocks.dropped_skew_ms(*addr).map(|skew| (*addr, PeerClock { skew, step: 0 })));
+            if let Some(skew) = self.clocks.dropped_skew_ms(*addr) {
+                heard.insert(*addr, PeerClock { skew, step: 0 });
+            }
         }
         heard.into_values().collect()
     }
@@ -80,15 +90,17 @@ impl Fleet {
                 problems.push(ignored_step(id, &endpoint.node, self.clocks.step_of(id)));
             }
         }
+
         for addr in self.clocks.dropped.keys().filter(|addr| self.clocks.dropped_skew_ms(**addr).is_some()) {
-            let mut known = self.roster.peers().map(|(_, it)| it.addr).chain(self.roster.unresolved());
-            if !known.any(|it| it == *addr) {
+            let mut known = self.roster.peers().map(|(_, endpoint)| endpoint.addr).chain(self.roster.unresolved());
+            if !known.any(|address| address == *addr) {
                 let why = "a pod at this address cannot join".into();
                 let mut problem = Blocked { who: addr.to_string(), why, resolve: String::new() };
                 self.explain_skew(&mut problem, *addr);
                 problems.push(problem);
             }
         }
+
         problems.extend(self.roster.future_shares(self.time.now));
         problems
     }
@@ -107,13 +119,13 @@ impl Fleet {
 
 fn ignored_step(id: ReplicaId, pod: &str, step_ms: i64) -> Blocked {
     let direction = if step_ms > 0 { "ahead" } else { "back" };
-    let if_right = match rule::can_follow(step_ms) {
-        true => "the pod follows it within a minute, once the other pods' clocks agree",
-        false => {
-            "the pod fails /livez within a minute, once the other pods' clocks agree. Stop all pods that report this, \
-             delete quotum.state in their state directories, and start them again"
-        }
+    let if_right = if rule::can_follow(step_ms) {
+        "the pod follows it within a minute, once the other pods' clocks agree"
+    } else {
+        "the pod fails /livez within a minute, once the other pods' clocks agree. Stop all pods that report this, \
+         delete quotum.state in their state directories, and start them again"
     };
+
     Blocked {
         who: id.to_string(),
         why: format!(

@@ -138,10 +138,10 @@ pub(crate) enum Support {
 /// Judges a step of our clock. `peers` also counts the members that are not heard.
 pub(super) fn support(step: i64, heard: &[PeerClock], peers: usize) -> Support {
     let is_new = |offset: i64| agree(offset, step) && offset.abs_diff(step) < offset.unsigned_abs();
-    let using = heard.iter().filter(|it| is_new(it.skew)).count();
+    let using = heard.iter().filter(|peer| is_new(peer.skew)).count();
     if using * 2 > peers {
         Support::Majority
-    } else if heard.iter().any(|it| !is_new(it.skew) && !is_new(it.skew.saturating_add(it.step))) {
+    } else if heard.iter().any(|peer| !is_new(peer.skew) && !is_new(peer.skew.saturating_add(peer.step))) {
         Support::Opposed
     } else if using > 0 {
         Support::Begun
@@ -153,7 +153,7 @@ pub(super) fn support(step: i64, heard: &[PeerClock], peers: usize) -> Support {
 /// Returns how far our time is ahead of those of a strict majority of all replicas, or behind them if negative. It is
 /// zero for a replica with the median time, so a fleet always has one that is not off.
 pub(super) fn offset_from_majority(heard: &[PeerClock], peers: usize) -> i64 {
-    let mut skews = Vec::from_iter(heard.iter().map(|it| it.skew));
+    let mut skews = Vec::from_iter(heard.iter().map(|peer| peer.skew));
     skews.resize(peers + 1, 0);
     skews.sort_unstable();
     0.clamp(skews[peers / 2], skews[peers.div_ceil(2)]).saturating_neg()

@@ -30,7 +30,10 @@ pub struct Absence {
 impl Entry {
     /// Returns since when this replica has been both absent from discovery and unheard from.
     fn missing_since(&self) -> Option<Timestamp> {
-        self.absent_since.filter(|_| self.gone.is_none()).map(|since| since.max(self.last_seen))
+        if self.gone.is_some() {
+            return None;
+        }
+        self.absent_since.map(|since| since.max(self.last_seen))
     }
 }
 
@@ -49,7 +52,8 @@ impl Roster {
         let Some(entry) = self.members.get_mut(&absence.replica) else { return };
         let overlaps = entry.missing_since().is_some_and(|own| absence.since < own && own <= absence.until);
         if overlaps && entry.echo == Timestamp::ZERO {
-            (entry.absent_since, entry.last_seen) = (Some(absence.since), absence.since);
+            entry.absent_since = Some(absence.since);
+            entry.last_seen = absence.since;
             entry.awaited_since = entry.awaited_since.min(absence.since);
         }
     }
@@ -63,6 +67,7 @@ impl Roster {
             let latest = held.entry(entry.endpoint.addr).or_insert((entry.echo, *id));
             *latest = (entry.echo, *id).max(*latest);
         }
+
         let latest_predecessor = self.me.started().plus(EPSILON * 2);
         for (id, entry) in &mut self.members {
             let address = entry.endpoint.addr;
@@ -83,6 +88,7 @@ impl Roster {
     /// waiting for addresses that never replied and are no longer listed.
     pub(super) fn prove_absence(&mut self, addresses: &BTreeSet<SocketAddr>, now: Timestamp) {
         self.track_absence(addresses, now);
+
         let absent_for = self.settings.absent_for;
         let fresh = now.minus(absent_for);
         let live = || self.members.values().filter(|entry| entry.gone.is_none());
@@ -95,6 +101,7 @@ impl Roster {
         for id in gone.collect::<Vec<_>>() {
             self.declare_gone(id, safe_floor(now), Proof::Absent);
         }
+
         // It is safe to stop waiting for an address that discovery no longer lists, because a replica that started now
         // would not see it either. The delay covers responses that arrive out of order from different DNS caches.
         let wait = match self.settings.on_silence {
@@ -105,10 +112,15 @@ impl Roster {
         for (address, placeholder) in &mut self.placeholders {
             if addresses.contains(address) {
                 placeholder.absent_since = None;
-            } else if now.since(*placeholder.absent_since.get_or_insert(now)) >= wait {
+                continue;
+            }
+
+            let absent_since = *placeholder.absent_since.get_or_insert(now);
+            if now.since(absent_since) >= wait {
                 absent.push(*address);
             }
         }
+
         for address in absent {
             self.dismiss(address, now);
         }

@@ -23,6 +23,7 @@ impl Roster {
             && self.placeholders.is_empty()
             && self.has_looked()
             && !self.members.values().any(|entry| entry.grants_lease);
+
         let entry = |entry: &Entry| Entry {
             // A peer's acknowledgement of our join no longer matters once we have joined and all awaited replies have
             // arrived.
@@ -45,11 +46,12 @@ impl Roster {
             // before discovery lists this replica. It may then take shares only while the peer keeps replying.
             // Otherwise reset `echo`, so that equivalent states compare equal.
             echo: if entry.grants_lease || !self.has_looked() { entry.echo } else { Timestamp::ZERO },
-            sponsor: entry.sponsor.filter(|_| !joined),
+            sponsor: if joined { None } else { entry.sponsor },
             reported_gone: entry.reported_gone && !joined && entry.ack.is_none(),
             watch: Watch::default(),
             ..entry.clone()
         };
+
         Self {
             members: self.members.iter().map(|(id, known)| (*id, entry(known))).collect(),
             placeholders: self

@@ -2,6 +2,7 @@
 
 use super::Roster;
 use super::settings::FirstWindow;
+use crate::message::ReplicaId;
 use crate::message::recount::Coverage;
 use crate::quota::{EPSILON, Timestamp};
 
@@ -11,20 +12,26 @@ impl Roster {
     /// With `first_window: admit`, the first replica to join takes the running windows for unused, even if some address
     /// is silent. A state file, or a pod that has ended, shows that they are not.
     pub(crate) fn coverage_at_join(&self, now: Timestamp) -> Coverage {
-        let is_first = self.members.values().all(|it| it.first.is_none() && it.ack.or(it.gone).is_some());
+        let is_first = self.members.values().all(|entry| entry.first.is_none() && entry.ack.or(entry.gone).is_some());
         if self.settings.first_window != FirstWindow::Admit || !is_first {
             return Coverage::since(self.first.unwrap_or(Timestamp::NEVER).max(now));
         }
+
         let founded = self.members.keys().map(|id| id.started()).fold(self.me.started(), Timestamp::min);
         Coverage { since: self.known_frozen(), founded }
     }
 
     /// Returns whether a coverage takes the fleet for new, although an older replica may have had shares.
     pub(crate) fn disproves(&self, coverage: Coverage) -> bool {
-        let mut older = self.members.iter().take_while(|(id, _)| id.started().plus(EPSILON * 2) < coverage.founded);
-        self.first.is_some_and(|first| self.me.started().plus(EPSILON * 2).max(first) < coverage.founded)
-            || older.any(|(_, it)| {
-                it.first.map_or(it.gone.is_some() || !it.self_described, |first| first < coverage.founded)
-            })
+        let is_older = |id: ReplicaId| id.started().plus(EPSILON * 2) < coverage.founded;
+        if is_older(self.me) && self.first.is_some_and(|first| first < coverage.founded) {
+            return true;
+        }
+
+        let mut older = self.members.iter().take_while(|(id, _)| is_older(**id));
+        older.any(|(_, entry)| match entry.first {
+            Some(first) => first < coverage.founded,
+            None => entry.gone.is_some() || !entry.self_described,
+        })
     }
 }

@@ -34,6 +34,7 @@ impl Roster {
             self.declare_gone(id, safe_floor(now), Proof::Forgotten);
             return Ok(id.to_string());
         }
+
         let address: SocketAddr = target.parse().map_err(|_| ForgetError::NotATarget(target.to_owned()))?;
         if !self.dismiss(address, now) && !self.silence.written_off.remove(&address) {
             return Err(ForgetError::Unknown(target.to_owned()));
@@ -55,6 +56,7 @@ impl Roster {
                 for id in ended {
                     self.declare_gone(id, at, Proof::Platform);
                 }
+
                 // Stop waiting for a reply from this address only if discovery no longer lists it. While it is listed,
                 // a newer process may be running there.
                 if !self.listed.contains(addr) {
@@ -91,12 +93,11 @@ impl Roster {
         // Of the replicas with our node name and address, one that started more than twice the clock tolerance after us
         // is certainly our replacement. Never declare it dead: we may have lost our socket without noticing yet.
         let latest = self.me.started().plus(EPSILON * 2);
-        let died: Vec<ReplicaId> = (self.members.iter())
-            .filter(|(id, entry)| {
-                entry.gone.is_none() && self.endpoint.excludes(&entry.endpoint) && id.started() <= latest
-            })
-            .map(|(id, _)| *id)
-            .collect();
+        let predecessors = self.members.iter().filter(|(id, entry)| {
+            entry.gone.is_none() && self.endpoint.excludes(&entry.endpoint) && id.started() <= latest
+        });
+        let died: Vec<ReplicaId> = predecessors.map(|(id, _)| *id).collect();
+
         for id in died {
             self.declare_gone(id, at, Proof::SameSlot);
         }
@@ -110,6 +111,7 @@ impl Roster {
         else {
             return false;
         };
+
         placeholder.gone = Some(safe_floor(now));
         placeholder.watch.end(safe_floor(now));
         self.changed();
@@ -155,13 +157,15 @@ impl Roster {
             self.accept_own_gone(self.unfrozen());
             return;
         }
+
         self.confirm_membership(now);
     }
 
     /// Records that this replica is still a member, so that it resumes taking shares if it had stopped for lack of
     /// contact.
     pub(super) fn confirm_membership(&mut self, now: Timestamp) {
-        (self.probe_revision, self.confirmed) = (None, now);
+        self.probe_revision = None;
+        self.confirmed = now;
     }
 
     /// Accepts that peers exclude this replica from windows that start at or after `gone`. Taking further shares would
@@ -176,8 +180,11 @@ impl Roster {
                     LostPods::Reclaim => Some(gone.minus(self.settings.absent_for).minus(MAX_LEAD + EPSILON * 2)),
                     LostPods::Failover => Some(Timestamp::ZERO),
                 };
-                skipped_since.into_iter().for_each(|since| self.silence.reclaimed.add(since..Timestamp::NEVER));
+                if let Some(since) = skipped_since {
+                    self.silence.reclaimed.add(since..Timestamp::NEVER);
+                }
             }
+
             self.own_gone = Some(gone);
             self.changed();
         }
@@ -218,17 +225,20 @@ impl Roster {
         self.placeholders.retain(|_, placeholder| placeholder.gone.is_none_or(|gone| gone.plus(longest) > now));
         let keep = longest + REMEMBER_GONE;
         self.silence.reclaimed.forget_before(now.minus(keep));
+
         // A replica that leaves before taking any share has its departure time (`gone`) at the Unix epoch. Count from
         // its last message instead, or it would be removed at once and the next mention would add it back as alive.
         let expired = |entry: &Entry| entry.gone.is_some_and(|gone| gone.max(entry.last_seen).plus(keep) <= now);
         if !self.members.values().any(expired) {
             return;
         }
+
         let forgotten = self.members.iter().filter(|(_, entry)| expired(entry));
         let watermark = forgotten.map(|(id, _)| id.started().next()).max();
         self.members.retain(|_, entry| !expired(entry));
         let members = &self.members;
         self.changes.retain(|_, id| members.contains_key(id));
+
         self.watermark = self.watermark.max(watermark.unwrap_or_default());
         self.changed();
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::hash_of;
 use crate::membership::share::share_by_rank;
-use crate::message::{ReplicaId, Seat};
+use crate::message::{Counted, ReplicaId, Seat};
 use crate::quota::{CallerId, Timestamp, mix};
 
 /// How many replicas take a share of a caller's limit. Every release must use the same number, or the shares could sum
@@ -49,11 +49,12 @@ impl Seat {
         if start < self.first || start >= self.end {
             return 0;
         }
+
         let own_key = sort_key(self.replica, caller);
-        let (mut others, mut rank) = (0, 0);
-        for other in
-            self.others.iter().filter(|other| other.from <= start && start < other.until && !has_left(other.replica))
-        {
+        let is_member = |other: &&Counted| other.from <= start && start < other.until && !has_left(other.replica);
+        let mut others = 0;
+        let mut rank = 0;
+        for other in self.others.iter().filter(is_member) {
             others += 1;
             rank += u64::from(sort_key(other.replica, caller) < own_key);
         }

@@ -50,7 +50,9 @@ impl Roster {
     pub fn blocked(&self) -> Vec<Blocked> {
         let mut blocked = Vec::new();
         if let Some(awaited) = self.awaited_name() {
-            blocked.extend(self.first.is_none().then_some(awaited));
+            if self.first.is_none() {
+                blocked.push(awaited);
+            }
         } else if !self.has_looked() {
             blocked.push(Blocked {
                 who: self.endpoint.addr.to_string(),
@@ -60,6 +62,7 @@ impl Roster {
                     .into(),
             });
         }
+
         for address in self.unresolved().filter(|address| !self.placeholders[address].is_occupied) {
             blocked.push(Blocked {
                 who: address.to_string(),
@@ -78,6 +81,7 @@ impl Roster {
                 },
             });
         }
+
         for (id, entry) in &self.members {
             let waits = self.first.is_none() || self.given_up_ids.contains(id);
             if waits && entry.ack.is_none() && entry.gone.is_none() {
@@ -105,6 +109,7 @@ impl Roster {
                 });
             }
         }
+
         for address in self.unlisted() {
             blocked.push(Blocked {
                 who: address.to_string(),
@@ -112,6 +117,7 @@ impl Roster {
                 resolve: format!("add {address} to gossip.seeds on every pod"),
             });
         }
+
         if let Some(off_ms) = self.clock_off {
             blocked.push(Blocked {
                 who: self.me.to_string(),
@@ -122,6 +128,7 @@ impl Roster {
                 resolve: "synchronize this machine's clock with NTP".into(),
             });
         }
+
         if self.is_declared_gone() {
             blocked.push(Blocked {
                 who: self.me.to_string(),
@@ -129,6 +136,7 @@ impl Roster {
                 resolve: "restart this process. It will rejoin with a new replica id".into(),
             });
         }
+
         if self.is_full() {
             blocked.push(Blocked {
                 who: self.me.to_string(),
@@ -138,6 +146,7 @@ impl Roster {
                     .into(),
             });
         }
+
         blocked
     }
 
@@ -153,6 +162,7 @@ impl Roster {
         if self.settings.directory == Directory::Alone {
             return;
         }
+
         // Use a set, because up to a thousand addresses are looked up in it.
         let addresses = &BTreeSet::from_iter(addresses.iter().copied());
         let absence_counts = self.reaches_every_site(now);
@@ -168,14 +178,18 @@ impl Roster {
             }
             return;
         }
+
         if addresses.len() == 1 && (absence_counts || self.peers().next().is_none()) {
             self.confirm_membership(now); // Only we are listed, so no peer could confirm our membership.
         } else if confirms {
             self.confirm(now, now);
         }
+
         if self.awaits_name(now) {
-            return self.record_stale_listing(&(addresses - &BTreeSet::from([self.endpoint.addr])), now);
+            let others = addresses - &BTreeSet::from([self.endpoint.addr]);
+            return self.record_stale_listing(&others, now);
         }
+
         self.listed = addresses.clone();
         if self.first_lookup.is_none() {
             self.first_lookup = Some(now);
@@ -184,9 +198,11 @@ impl Roster {
                 self.changed();
             }
         }
+
         if self.first.is_none() || self.withdraw_join_if_outdated(addresses, now) {
             self.expect_listed(addresses, now);
         }
+
         if self.settings.directory == Directory::Name {
             self.dismiss_departed(addresses, now);
             if absence_counts {
@@ -203,8 +219,10 @@ impl Roster {
             *asked = now;
             self.silence.stale_runs_until.insert(address, now.plus(self.settings.patience));
         }
-        let there = self.members.values_mut().filter(|entry| entry.endpoint.addr == address).map(|it| &mut it.watch);
-        for watch in there.chain(self.placeholders.get_mut(&address).map(|it| &mut it.watch)) {
+
+        let there =
+            self.members.values_mut().filter(|entry| entry.endpoint.addr == address).map(|entry| &mut entry.watch);
+        for watch in there.chain(self.placeholders.get_mut(&address).map(|placeholder| &mut placeholder.watch)) {
             watch.runs_until = now.plus(self.settings.patience);
         }
     }
@@ -240,6 +258,7 @@ impl Roster {
         if self.settings.directory != Directory::Name || has_begun || self.retired {
             return false;
         }
+
         let known: BTreeSet<SocketAddr> = self.members.values().map(|entry| entry.endpoint.addr).collect();
         let has_new_address = addresses.iter().any(|address| {
             *address != self.endpoint.addr && !known.contains(address) && !self.placeholders.contains_key(address)
@@ -247,6 +266,7 @@ impl Roster {
         if !has_new_address {
             return false;
         }
+
         self.min_first = first;
         self.first = None;
         self.changed();
@@ -260,9 +280,10 @@ impl Roster {
         // If no pod has replied, they may all have another gossip key. That shows only once discovery lists this
         // replica and they contact it, so the time before does not count as waiting.
         let has_reply = self.members.values().any(|entry| entry.ack.is_some());
+
         for address in addresses {
             if *address != self.endpoint.addr && !answered.contains(address) && self.placeholders.len() < MAX_MEMBERS {
-                let asked = self.stale.get(address).copied().filter(|_| has_reply).unwrap_or(now);
+                let asked = if has_reply { self.stale.get(address).copied().unwrap_or(now) } else { now };
                 let runs_until = self.silence.stale_runs_until.remove(address).unwrap_or_default();
                 self.placeholders.entry(*address).or_insert(Placeholder {
                     awaited_since: asked,
@@ -282,6 +303,7 @@ impl Roster {
         if self.first.is_some() {
             return;
         }
+
         let left: Vec<SocketAddr> = self
             .unresolved()
             .filter(|address| {
@@ -309,6 +331,7 @@ impl Roster {
                 placeholder.watch.end(entry.floor.min(entry.counted_from));
                 entry.watch.skipped = placeholder.watch.skipped;
             }
+
             // If the replica that replied started after our first discovery lookup, it may have replaced a process at
             // that address that we never heard from. That process may have taken shares of windows that start before
             // `entry.floor`, so we must take none of those (scenario J3 in docs/internals/algorithm.md section 7). The
@@ -316,11 +339,13 @@ impl Roster {
             if id.started().plus(EPSILON * 2) >= first_lookup {
                 self.floor = self.floor.max(entry.floor);
             }
+
             if let Some(index) = self.given_up_addresses.iter().position(|silent| *silent == entry.endpoint.addr) {
                 self.given_up_addresses.swap_remove(index);
                 self.given_up_ids.push(id);
             }
         }
+
         self.update_given_up();
     }
 
@@ -331,28 +356,36 @@ impl Roster {
         if self.is_clock_off() && self.members.is_empty() {
             return; // The peers are not silent: their frames are dropped, because this replica's clock is wrong.
         }
+
         let RosterSettings { on_silence, patience, .. } = self.settings;
         let waits = |asked: Timestamp| on_silence != OnSilence::FairShare || now.since(asked) < patience;
         let missing = self.members.iter().filter(|(_, entry)| entry.ack.is_none() && entry.gone.is_none());
         if missing.clone().any(|(_, entry)| waits(entry.awaited_since) && !self.is_overdue(&entry.watch, now)) {
             return;
         }
+
         let sponsored = self.sponsored_from();
         if !self.has_looked() && sponsored.is_none() {
             return;
         }
+
         let silent = || self.unresolved().filter(|address| sponsored.is_none() || !self.explains(*address));
         let is_list_complete = self.unlisted().is_empty();
-        let is_awaited = |it: &Placeholder| waits(it.awaited_since) && !self.is_overdue(&it.watch, now);
+        let is_awaited =
+            |placeholder: &Placeholder| waits(placeholder.awaited_since) && !self.is_overdue(&placeholder.watch, now);
         if silent().any(|address| is_awaited(&self.placeholders[&address]))
             || (!is_list_complete && waits(self.started))
         {
             return;
         }
+
         let missing: Vec<ReplicaId> = missing.map(|(id, _)| *id).collect();
         let replacements = self.replacements_of(&missing, now);
         let silent: Vec<SocketAddr> = silent().filter(|address| !replacements.contains(address)).collect();
-        replacements.into_iter().for_each(|address| _ = self.dismiss(address, now));
+        for address in replacements {
+            self.dismiss(address, now);
+        }
+
         let earliest = if missing.is_empty() && silent.is_empty() && is_list_complete {
             if self.is_cold_start() {
                 self.floor = running;
@@ -373,9 +406,12 @@ impl Roster {
             if !names.is_empty() || !is_list_complete {
                 self.notes.push(RosterNote::GaveUp { silent: names });
             }
-            (self.given_up_ids, self.given_up_addresses) = (missing, silent.clone());
+
+            self.given_up_ids = missing;
+            self.given_up_addresses = silent.clone();
             self.floor
         };
+
         self.placeholders.retain(|address, placeholder| placeholder.gone.is_some() || silent.contains(address));
         let first = earliest.max(self.known_frozen());
         self.first = Some(first);
@@ -422,23 +458,21 @@ impl Roster {
     /// also records the first window for which that no longer applies (`ranked_from`).
     pub(super) fn update_given_up(&mut self) {
         let members = &self.members;
-        let (mut ranked_from, first) = (self.ranked_from, self.first.unwrap_or_default());
-        self.given_up_ids.retain(|id| match members.get(id).map(|entry| (entry.ack.or(entry.gone), entry.floor)) {
-            Some((None, _)) => true,
-            Some((Some(counts_me), floor)) => {
-                // Keep rounding our share down until this peer counts us as a member, and also until `floor`, the
-                // earliest window in which it may take a share. A previous process at its address may have taken shares
-                // of windows before that.
-                let (until, skipped) = (counts_me.max(floor), &members[id].watch.skipped);
-                // The windows that it was left out of are divided without it anyway.
-                let unsure = skipped.gaps(first..until).last().map(|gap| gap.end);
-                ranked_from = ranked_from.max(unsure.unwrap_or(first.min(until)));
-                self.formerly_given_up.push(*id);
-                false
-            }
-            None => false,
+        let first = self.first.unwrap_or_default();
+        self.given_up_ids.retain(|id| {
+            let Some(entry) = members.get(id) else { return false };
+            let Some(counts_me) = entry.ack.or(entry.gone) else { return true };
+
+            // Keep rounding our share down until this peer counts us as a member, and also until `floor`, the
+            // earliest window in which it may take a share. A previous process at its address may have taken shares
+            // of windows before that.
+            let until = counts_me.max(entry.floor);
+            // The windows that it was left out of are divided without it anyway.
+            let unsure = entry.watch.skipped.gaps(first..until).last().map(|gap| gap.end);
+            self.ranked_from = self.ranked_from.max(unsure.unwrap_or(first.min(until)));
+            self.formerly_given_up.push(*id);
+            false
         });
-        self.ranked_from = ranked_from;
     }
 
     /// Returns the earliest window start at which this joined replica counts a replica that it knows only from a peer.

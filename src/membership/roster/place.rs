@@ -69,6 +69,7 @@ impl Roster {
         if !entitled {
             return None;
         }
+
         let mine = order(hash_of(self.me), key, window);
         let mut replicas = 1;
         let mut rank = 0;
@@ -81,8 +82,12 @@ impl Roster {
             }
         }
         replicas += self.sharing_addresses_in(start);
+
         let is_skipped = |id| self.members.get(id).is_some_and(|entry| entry.watch.skipped.contains(start));
-        let ranked = self.placeholders.values().all(|it| !it.counts_in(start) || it.watch.skipped.contains(start))
+        let ranked = self
+            .placeholders
+            .values()
+            .all(|placeholder| !placeholder.counts_in(start) || placeholder.watch.skipped.contains(start))
             && self.given_up_ids.iter().all(is_skipped)
             && start >= self.ranked_from;
         Some(Place { replicas, rank: ranked.then_some(rank) })
@@ -90,7 +95,7 @@ impl Roster {
 
     /// Returns for how many addresses that have not replied a share of a window is set aside.
     pub(crate) fn sharing_addresses_in(&self, start: Timestamp) -> u64 {
-        self.unknown_in(start).filter(|it| !it.watch.skipped.contains(start)).count() as u64
+        self.unknown_in(start).filter(|placeholder| !placeholder.watch.skipped.contains(start)).count() as u64
     }
 
     /// Estimates the fraction of a window that some replicas are entitled to. With `may_resume`, each is assumed to have
@@ -99,7 +104,9 @@ impl Roster {
         let first = |id: &ReplicaId| self.members.get(id).map_or(self.first, |entry| entry.first);
         let is_entitled = |id: &ReplicaId| first(id).is_some_and(|first| first <= start);
         let entitled = replicas.iter().filter(|id| may_resume || is_entitled(id)).count();
-        let others = self.members.values().filter(|it| it.counts_in(start) && !it.watch.skipped.contains(start));
+
+        let others =
+            self.members.values().filter(|entry| entry.counts_in(start) && !entry.watch.skipped.contains(start));
         let members = others.count() + self.unknown_in(start).count() + usize::from(is_entitled(&self.me));
         entitled as f64 / members.max(entitled).max(1) as f64
     }
@@ -109,12 +116,15 @@ impl Roster {
         let start = window.start();
         let first = |id: &ReplicaId| self.members.get(id).map_or(self.first, |entry| entry.first);
         let is_entitled = |id: &ReplicaId| first(id).is_some_and(|first| first <= start);
-        let others = self.members.iter().filter(|(_, it)| it.counts_in(start) && !it.watch.skipped.contains(start));
+
+        let others =
+            self.members.iter().filter(|(_, entry)| entry.counts_in(start) && !entry.watch.skipped.contains(start));
         let mut ranked = Vec::from_iter(others.map(|(id, entry)| (order(entry.hash, key, window), *id)));
         if is_entitled(&self.me) && self.own_gone.is_none_or(|gone| start < gone) {
             ranked.push((Self::rank_order(self.me, key, window), self.me));
         }
         ranked.sort_unstable();
+
         let replicas = ranked.len() as u64 + self.sharing_addresses_in(start);
         let shares = ranked.iter().zip(0..).map(|((_, id), rank)| (*id, share_by_rank(amount, replicas, rank)));
         shares.filter(|(id, _)| is_entitled(id)).collect()

@@ -224,6 +224,7 @@ impl Blocked {
             }
             _ => "If not, restart it at the same address",
         };
+
         Self {
             who: id.to_string(),
             why: format!("{} at {} {what}{UNAVAILABLE}", endpoint.node, endpoint.addr),
@@ -256,6 +257,7 @@ impl Blocked {
             self.resolve = format!("{}. {advice}", self.resolve);
             return;
         };
+
         self.why = format!("{}, so the other pods have reclaimed its share", self.why.trim_end_matches(UNAVAILABLE));
         if lost_pods == LostPods::Failover {
             self.resolve = format!(
@@ -266,6 +268,7 @@ impl Blocked {
             );
             return;
         }
+
         self.resolve = format!(
             "if the pod is still serving, allow UDP between the pods, because it exceeds the limits by what it admits. \
              If it is dead, no action is needed: its share of rate limits is used in new windows, and its share of \

@@ -55,6 +55,7 @@ impl Roster {
         if let Some(message) = &self.message {
             return Arc::clone(message);
         }
+
         let members = self.members.iter().map(|(id, entry)| member(*id, entry)).collect();
         let message = self.build_message(self.revision, members);
         self.message = Some(Arc::clone(&message));
@@ -73,11 +74,13 @@ impl Roster {
         let Some((to, entry)) = to.and_then(|to| self.members.get_key_value(&to)) else {
             return self.build_message(0, Vec::new());
         };
+
         let max = self.max_changes_for(*to, entry, turn, *budget);
         let news = self.changes_for(*to, entry).take(max);
         let mut members: Vec<Member> = news.filter_map(|(_, id)| Some(member(id, self.members.get(&id)?))).collect();
         let revision = self.revision_after(*to, entry, max);
         *budget -= members.len();
+
         members.push(self.ack_entry(*to, entry, revision));
         members.sort_unstable_by_key(|member| member.id);
         self.build_message(revision, members)
@@ -86,9 +89,11 @@ impl Roster {
     /// Returns whether [`Roster::message_to`] would contain any membership change that `to` has not acknowledged.
     /// Always true if `to` is unknown or the roster is small enough to be sent whole.
     pub(crate) fn has_changes_for(&self, to: ReplicaId, turn: bool, budget: usize) -> bool {
-        let Some(entry) = self.members.get(&to).filter(|_| self.members.len() > MAX_MEMBERS_PER_MESSAGE) else {
+        if self.members.len() <= MAX_MEMBERS_PER_MESSAGE {
             return true;
-        };
+        }
+        let Some(entry) = self.members.get(&to) else { return true };
+
         self.revision_after(to, entry, self.max_changes_for(to, entry, turn, budget)) > entry.acked_revision
     }
 
@@ -120,6 +125,7 @@ impl Roster {
         if self.members.len() <= MAX_MEMBERS_PER_MESSAGE {
             return self.message();
         }
+
         let waiting = self.members.iter().filter(|(id, entry)| match entry.gone {
             Some(_) => !entry.announced_gone,
             None => self.owes_ack(**id),
@@ -134,6 +140,7 @@ impl Roster {
         if self.members.len() <= MAX_MEMBERS_PER_MESSAGE {
             return None;
         }
+
         let lately = |(id, gone): &(ReplicaId, Option<Timestamp>)| {
             gone.is_none_or(|gone| gone.max(id.started()) >= self.digest_cutoff)
         };
@@ -166,7 +173,8 @@ impl Roster {
     pub(super) fn advance_digest_cutoff(&mut self, now: Timestamp) {
         let minute = Timestamp::from_unix_ms(now.unix_ms() / 60_000 * 60_000).minus(DIGEST_RETENTION);
         if minute != self.digest_cutoff {
-            (self.digest_cutoff, self.digest) = (minute, None);
+            self.digest_cutoff = minute;
+            self.digest = None;
         }
     }
 
@@ -178,14 +186,16 @@ impl Roster {
 
     fn revised(&mut self) {
         self.revision += 1;
-        (self.message, self.digest) = (None, None);
+        self.message = None;
+        self.digest = None;
     }
 
     /// Records a change in a member's entry, which must be sent to all peers.
     pub(super) fn member_changed(&mut self, id: ReplicaId) {
         self.revised();
         if let Some(entry) = self.members.get_mut(&id) {
-            self.changes.remove(&std::mem::replace(&mut entry.changed_in, self.revision));
+            self.changes.remove(&entry.changed_in);
+            entry.changed_in = self.revision;
             self.changes.insert(self.revision, id);
         }
     }
@@ -214,6 +224,7 @@ impl Roster {
             // it. Every release that joins through a peer first waits for the revision in this field.
             seen: self.revision + u64::from(self.held_from.is_some()),
         };
+
         let index = members.partition_point(|member| member.id < self.me);
         members.insert(index, me);
         Arc::new(RosterMessage { from: self.me, revision, floor: self.floor, watermark: self.watermark, members })

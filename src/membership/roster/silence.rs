@@ -20,10 +20,14 @@ impl Roster {
         self.silence.ticks += 1;
         self.silence.is_window_near =
             self.first.is_none() && next_start() <= safe_floor(now).plus(self.silence.own_wait());
-        self.watches_mut().for_each(|(_, watch)| watch.unheard += interval);
+        for (_, watch) in self.watches_mut() {
+            watch.unheard += interval;
+        }
+
         self.prove_replaced(now);
         self.reclaim(now);
         self.follow_occupants(now);
+
         let mut written_off = std::mem::take(&mut self.silence.written_off);
         written_off.retain(|address| self.listed.contains(address) && self.occupant(*address).is_none());
         self.silence.written_off = written_off;
@@ -34,6 +38,7 @@ impl Roster {
     pub(crate) fn silence_messages(&mut self, now: Timestamp) -> Vec<(Target, SilenceMessage)> {
         let mut messages: Vec<_> =
             self.reclaim_notices(now).chain(self.query()).chain(self.unlisted_notice()).collect();
+
         // Peers that count a waiting replica leave its share unused. At a cold start no peer has a share yet, and the
         // promise would only rule out the running window. A replica that holds a share must stay counted.
         let is_waiting = self.first.is_none() && self.held_from.is_none() && !self.retired;
@@ -53,10 +58,13 @@ impl Roster {
         if self.silence.lost_pods == LostPods::Keep && waits_for_all {
             return None;
         }
+
         let is_quiet = |watch: &Watch| watch.unheard >= self.silence.ask_after();
-        let quiet: Vec<Subject> = self.watches().filter(|(_, watch)| is_quiet(watch)).map(|(it, _)| it).collect();
+        let quiet: Vec<Subject> =
+            self.watches().filter(|(_, watch)| is_quiet(watch)).map(|(subject, _)| subject).collect();
         let turn = |count: usize| self.silence.ticks.checked_rem(count);
         let subjects = quiet.chunks(MAX_SUBJECTS).nth(turn(quiet.len().div_ceil(MAX_SUBJECTS))?)?;
+
         let mut peers = self.members.iter().filter(|(_, entry)| entry.gone.is_none() && !is_quiet(&entry.watch));
         let (peer, _) = peers.nth(turn(peers.clone().count())?)?;
         Some((Target::Replica(*peer), SilenceMessage::Query(subjects.to_vec())))
@@ -75,7 +83,11 @@ impl Roster {
                 let reports = subjects.into_iter().filter_map(|subject| Some((subject, self.report(subject, now)?)));
                 return Some(SilenceMessage::Reply(reports.collect()));
             }
-            SilenceMessage::Reply(reports) => reports.into_iter().for_each(|report| self.merge_report(report, now)),
+            SilenceMessage::Reply(reports) => {
+                for (subject, observation) in reports {
+                    self.merge_report(subject, observation, now);
+                }
+            }
             SilenceMessage::Unlisted(pairs) => self.place_unlisted(&pairs),
             SilenceMessage::Waiting(until) => sender.counted_from = sender.counted_from.max(until),
             SilenceMessage::Reclaimed(period) if period.is_empty() => {}
@@ -94,18 +106,20 @@ impl Roster {
             Subject::Address(address) if address == self.endpoint.addr || self.occupant(address).is_some() => {
                 return None;
             }
-            Subject::Address(address) => match self.placeholders.get(&address).filter(|it| it.gone.is_none()) {
-                Some(placeholder) => &placeholder.watch,
-                // A leaving replica may not learn of every newcomer (scenario H1 in docs/internals/algorithm.md).
-                None => return (self.first.is_some() && self.own_gone.is_none()).then_some(None),
-            },
+            Subject::Address(address) => {
+                match self.placeholders.get(&address).filter(|placeholder| placeholder.gone.is_none()) {
+                    Some(placeholder) => &placeholder.watch,
+                    // A leaving replica may not learn of every newcomer (scenario H1 in docs/internals/algorithm.md).
+                    None => return (self.first.is_some() && self.own_gone.is_none()).then_some(None),
+                }
+            }
         };
         (now >= watch.runs_until).then_some(Some(watch.seen))
     }
 
-    fn merge_report(&mut self, (subject, theirs): (Subject, Option<Observation>), now: Timestamp) {
+    fn merge_report(&mut self, subject: Subject, theirs: Option<Observation>, now: Timestamp) {
         let own_wait = self.silence.own_wait();
-        let Some((_, watch)) = self.watches_mut().find(|(it, _)| *it == subject) else { return };
+        let Some((_, watch)) = self.watches_mut().find(|(watched, _)| *watched == subject) else { return };
         match (subject, theirs) {
             (_, Some(theirs)) if theirs.heard <= now.plus(EPSILON * 2) => watch.merge(theirs, now),
             (Subject::Address(address), None) if watch.is_unheard_for(own_wait, now) => {
@@ -131,7 +145,8 @@ impl Roster {
     /// has a share with one that has none.
     pub(crate) fn awaits_join(&self, now: Timestamp) -> bool {
         // After a wait, a peer that leaves next must have read this replica's first window, to cover those before it.
-        let is_unaware = |it: &Entry| it.gone.is_none() && !self.is_quiet(it) && it.acked_revision < self.own_revision;
+        let is_unaware =
+            |entry: &Entry| entry.gone.is_none() && !self.is_quiet(entry) && entry.acked_revision < self.own_revision;
         (self.first.is_none() || (now < self.min_first && self.members.values().any(is_unaware)))
             && self.settings.on_silence == OnSilence::FairShare
             && now.since(self.started) < self.settings.patience.saturating_add(MAX_LEAD)
@@ -151,7 +166,7 @@ impl Roster {
 
     /// Returns whether any replica has heard a member just now, and well after this one last did at `own`.
     pub(crate) fn is_heard_after(&self, id: ReplicaId, own: Timestamp, now: Timestamp) -> bool {
-        let heard = self.members.get(&id).filter(|it| it.gone.is_none()).map(|it| it.watch.seen.heard);
+        let heard = self.members.get(&id).filter(|entry| entry.gone.is_none()).map(|entry| entry.watch.seen.heard);
         heard.is_some_and(|heard| heard > own.plus(EPSILON) && now.since(heard) < self.silence.own_wait() + EPSILON)
     }
 
@@ -169,7 +184,9 @@ impl Roster {
         for address in self.unresolved().collect::<Vec<_>>() {
             let watch = self.occupant(address).map(|entry| entry.watch.clone());
             let Some(placeholder) = self.placeholders.get_mut(&address) else { continue };
-            let was_occupied = std::mem::replace(&mut placeholder.is_occupied, watch.is_some());
+            let was_occupied = placeholder.is_occupied;
+            placeholder.is_occupied = watch.is_some();
+
             match watch {
                 Some(watch) => placeholder.watch = watch,
                 None if was_occupied && self.first.is_some() => self.write_off(address, now),
@@ -200,7 +217,8 @@ impl Roster {
 
     /// Returns the written-off addresses to contact in this tick, so that two fleets on one list find each other.
     pub(super) fn written_off_due(&self) -> impl Iterator<Item = SocketAddr> {
-        self.silence.written_off.iter().copied().filter(|_| self.silence.ticks.is_multiple_of(10))
+        let is_due = self.silence.ticks.is_multiple_of(10);
+        is_due.then_some(&self.silence.written_off).into_iter().flatten().copied()
     }
 
     pub(super) fn has_known(&self, address: SocketAddr) -> bool {
@@ -215,15 +233,19 @@ impl Roster {
     /// Returns every other member that is not gone. A replica and its address appear once.
     pub(super) fn watches(&self) -> impl Iterator<Item = (Subject, &Watch)> {
         let replicas = self.members.iter().filter(|(_, entry)| entry.gone.is_none());
-        let addresses = self.placeholders.iter().filter(|(_, it)| it.gone.is_none() && !it.is_occupied);
+        let addresses =
+            self.placeholders.iter().filter(|(_, placeholder)| placeholder.gone.is_none() && !placeholder.is_occupied);
         (replicas.map(|(id, entry)| (Subject::Replica(*id), &entry.watch)))
-            .chain(addresses.map(|(address, it)| (Subject::Address(*address), &it.watch)))
+            .chain(addresses.map(|(address, placeholder)| (Subject::Address(*address), &placeholder.watch)))
     }
 
     pub(super) fn watches_mut(&mut self) -> impl Iterator<Item = (Subject, &mut Watch)> {
         let replicas = self.members.iter_mut().filter(|(_, entry)| entry.gone.is_none());
-        let addresses = self.placeholders.iter_mut().filter(|(_, it)| it.gone.is_none() && !it.is_occupied);
+        let addresses = self
+            .placeholders
+            .iter_mut()
+            .filter(|(_, placeholder)| placeholder.gone.is_none() && !placeholder.is_occupied);
         (replicas.map(|(id, entry)| (Subject::Replica(*id), &mut entry.watch)))
-            .chain(addresses.map(|(address, it)| (Subject::Address(*address), &mut it.watch)))
+            .chain(addresses.map(|(address, placeholder)| (Subject::Address(*address), &mut placeholder.watch)))
     }
 }

@@ -19,11 +19,15 @@ impl Roster {
     #[doc(hidden)]
     pub fn handle_names(&mut self, answers: Vec<NameAnswer>, now: Timestamp) {
         // If names overlap, the widest one decides, so that a part of a site never counts as a site.
-        let own = answers.iter().filter(|it| it.listed.contains(&self.endpoint.addr)).max_by_key(|it| it.listed.len());
+        let own = answers
+            .iter()
+            .filter(|answer| answer.listed.contains(&self.endpoint.addr))
+            .max_by_key(|answer| answer.listed.len());
         if let Some(own) = own {
             self.sites.own.clone_from(&own.listed);
         }
-        let listed: BTreeSet<SocketAddr> = answers.iter().flat_map(|it| it.listed.iter().copied()).collect();
+
+        let listed: BTreeSet<SocketAddr> = answers.iter().flat_map(|answer| answer.listed.iter().copied()).collect();
         let live = self.peers().map(|(_, endpoint)| endpoint.addr).chain([self.endpoint.addr]);
         let live: BTreeSet<SocketAddr> = live.chain(self.unresolved()).collect();
         let mut earlier = std::mem::take(&mut self.sites.all).into_iter();
@@ -32,12 +36,15 @@ impl Roster {
             addresses.extend(&answer.listed);
             self.sites.all.push(Site { answer, addresses });
         }
+
         if !self.reaches_every_site(now) {
-            let silent: BTreeSet<SocketAddr> = self.silent_sites(now).flat_map(|it| &it.addresses).copied().collect();
+            let silent: BTreeSet<SocketAddr> =
+                self.silent_sites(now).flat_map(|site| &site.addresses).copied().collect();
             let is_fresh = listed.contains(&self.endpoint.addr);
-            let is_absent =
-                |it: &SocketAddr| is_fresh && !listed.contains(it) && !silent.contains(it) && self.is_placed(*it);
-            self.prove_absence(&live.into_iter().filter(|it| !is_absent(it)).collect(), now);
+            let is_absent = |address: &SocketAddr| {
+                is_fresh && !listed.contains(address) && !silent.contains(address) && self.is_placed(*address)
+            };
+            self.prove_absence(&live.into_iter().filter(|address| !is_absent(address)).collect(), now);
         }
     }
 
@@ -49,14 +56,18 @@ impl Roster {
     /// At every tenth tick, tells the peers which site each absent member was in. New replicas cannot look that up.
     pub(super) fn unlisted_notice(&self) -> Option<(Target, SilenceMessage)> {
         let is_due = !self.sites.all.is_empty() && self.silence.ticks.is_multiple_of(10);
-        let absent =
-            self.members.iter().take_while(|_| is_due).filter(|(_, it)| it.gone.is_none() && it.absent_since.is_some());
+        if !is_due {
+            return None;
+        }
+
+        let absent = self.members.iter().filter(|(_, entry)| entry.gone.is_none() && entry.absent_since.is_some());
         let pairs = absent.filter_map(|(id, entry)| {
             let sites = self.sites.all.iter().filter(|site| site.addresses.contains(&entry.endpoint.addr));
             let listed = &sites.min_by_key(|site| site.addresses.len())?.answer.listed;
             let neighbour = listed.get((self.silence.ticks / 10).checked_rem(listed.len())?)?;
             Some([Subject::Replica(*id), Subject::Address(*neighbour)])
         });
+
         let pairs: Vec<_> = pairs.take(MAX_SUBJECTS).collect();
         (!pairs.is_empty()).then_some((Target::Everyone, SilenceMessage::Unlisted(pairs)))
     }
@@ -65,10 +76,11 @@ impl Roster {
     pub(super) fn place_unlisted(&mut self, pairs: &[[Subject; 2]]) {
         for pair in pairs {
             if let [Subject::Replica(id), Subject::Address(neighbour)] = pair
-                && let Some(address) = self.address_of(*id).filter(|it| !self.is_placed(*it))
+                && let Some(address) = self.address_of(*id).filter(|address| !self.is_placed(*address))
             {
-                let sites = self.sites.all.iter_mut().filter(|site| site.addresses.contains(neighbour));
-                sites.for_each(|site| _ = site.addresses.insert(address));
+                for site in self.sites.all.iter_mut().filter(|site| site.addresses.contains(neighbour)) {
+                    site.addresses.insert(address);
+                }
             }
         }
     }
@@ -86,13 +98,17 @@ impl Roster {
 
     fn silent_sites(&self, now: Timestamp) -> impl Iterator<Item = &Site> {
         let replies = move |entry: &Entry| now.since(entry.echo) < self.silence.own_wait();
-        self.sites.all.iter().filter(move |site| !site.answer.listed.iter().any(|it| self.reaches(*it, replies)))
+        self.sites
+            .all
+            .iter()
+            .filter(move |site| !site.answer.listed.iter().any(|address| self.reaches(*address, replies)))
     }
 
     /// Returns one unknown address of a silent site for each of the silent `members` that is no longer listed. A
     /// rollout there has replaced the one with the other, and counting both would shrink this site's shares.
     pub(super) fn replacements_of(&self, members: &[ReplicaId], now: Timestamp) -> Vec<SocketAddr> {
-        let unlisted = members.iter().filter_map(|id| self.address_of(*id)).filter(|it| !self.listed.contains(it));
+        let unlisted =
+            members.iter().filter_map(|id| self.address_of(*id)).filter(|address| !self.listed.contains(address));
         let listed = self.silent_sites(now).flat_map(|site| site.answer.listed.iter().copied());
         listed.filter(|address| !self.has_known(*address)).take(unlisted.count()).collect()
     }
@@ -115,7 +131,8 @@ impl Roster {
         let pods = self.sites.own.iter().filter(|address| {
             **address == self.endpoint.addr || self.occupant(**address).is_some() || !self.has_known(**address)
         });
-        2 * pods.clone().filter(|address| self.reaches(**address, &is_reached)).count() > pods.count()
+        let reached = pods.clone().filter(|address| self.reaches(**address, &is_reached)).count();
+        2 * reached > pods.count()
     }
 
     fn reaches(&self, address: SocketAddr, is_reached: impl Fn(&Entry) -> bool) -> bool {
@@ -134,7 +151,11 @@ impl Roster {
 
     /// Describes the empty name that a new replica waits for, once its own name lists it.
     pub(super) fn awaited_name(&self) -> Option<Blocked> {
-        let name = self.empty_name().filter(|_| !self.has_looked() && !self.sites.own.is_empty())?;
+        if self.has_looked() || self.sites.own.is_empty() {
+            return None;
+        }
+
+        let name = self.empty_name()?;
         Some(Blocked {
             who: self.endpoint.addr.to_string(),
             why: format!("this pod waits for {name} to list a pod, because that site may hold shares"),

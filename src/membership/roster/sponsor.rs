@@ -47,7 +47,13 @@ impl Roster {
     /// every tick.
     pub fn awaited(&self) -> Vec<SocketAddr> {
         let seeks_sponsor = self.accepts_sponsors() && !self.has_looked() && !self.is_leaving();
-        self.unresolved().chain(self.unknown_stale().filter(|_| seeks_sponsor)).chain(self.written_off_due()).collect()
+
+        let mut awaited: Vec<SocketAddr> = self.unresolved().collect();
+        if seeks_sponsor {
+            awaited.extend(self.unknown_stale());
+        }
+        awaited.extend(self.written_off_due());
+        awaited
     }
 
     /// Returns the addresses from discovery (`listed`) at which no live replica is known. A replica that has joined
@@ -57,6 +63,7 @@ impl Roster {
         if self.settings.directory != Directory::Name || self.first.is_none() || self.own_gone.is_some() {
             return Vec::new();
         }
+
         let known =
             self.peers().map(|(_, endpoint)| endpoint.addr).chain([self.endpoint.addr]).chain(self.unresolved());
         let known: BTreeSet<SocketAddr> = known.collect();
@@ -68,7 +75,9 @@ impl Roster {
         if self.settings.directory != Directory::Name {
             return Vec::new();
         }
-        let forgotten = self.placeholders.iter().filter(|(_, it)| it.gone.is_some()).map(|(address, _)| *address);
+
+        let forgotten =
+            self.placeholders.iter().filter(|(_, placeholder)| placeholder.gone.is_some()).map(|(address, _)| *address);
         let known = self.members.values().map(|entry| entry.endpoint.addr).chain([self.endpoint.addr]).chain(forgotten);
         self.listed.difference(&known.collect()).copied().collect()
     }
@@ -79,9 +88,11 @@ impl Roster {
         if self.first.is_some() || !self.accepts_sponsors() || sender.counts == Timestamp::ZERO {
             return;
         }
+
         for member in message.members.iter().filter(|member| member.gone.is_some()) {
             self.members.entry(member.id).and_modify(|entry| entry.reported_gone = true);
         }
+
         // A large roster arrives in parts, and only the last part carries the sender's current revision. A sender that
         // cannot be a sponsor names a revision that no part carries.
         let is_complete = message.revision >= sender.seen;
@@ -101,6 +112,7 @@ impl Roster {
         // acknowledging us. Only a member that outlived the dead one knows of both new replicas, so wait until a member
         // reports that death (scenario H2 in docs/internals/algorithm.md section 7).
         let is_unreported = |entry: &Entry| entry.gone.is_some() && entry.ack.is_none() && !entry.reported_gone;
+
         // The member that we join through may have stopped waiting for an address in discovery, and its member list
         // would not show that. So until discovery lists us, we may join only if we know a replica at every address that
         // discovery has returned.
@@ -118,7 +130,8 @@ impl Roster {
     /// Starts the lease if this replica joins before discovery lists it. Under the lease it takes shares only while a
     /// listed member that it joined through (a sponsor) keeps replying.
     pub(super) fn begin_lease(&mut self) {
-        let (stale, is_listed) = (std::mem::take(&mut self.stale), self.has_looked());
+        let stale = std::mem::take(&mut self.stale);
+        let is_listed = self.has_looked();
         for entry in self.members.values_mut() {
             entry.grants_lease = !is_listed && entry.sponsor.is_some() && stale.contains_key(&entry.endpoint.addr);
         }
@@ -160,7 +173,10 @@ impl Roster {
             let silent = self.members.iter().filter(|(_, entry)| entry.grants_lease && entry.gone.is_none());
             self.notes.push(RosterNote::GaveUp { silent: silent.map(|(id, _)| id.to_string()).collect() });
         }
-        self.members.values_mut().for_each(|entry| entry.grants_lease = false);
+
+        for entry in self.members.values_mut() {
+            entry.grants_lease = false;
+        }
     }
 
     /// Undoes a join that was made through a running member, and starts over like a replica that has not read discovery
@@ -169,7 +185,10 @@ impl Roster {
         self.held_from = self.held_from.or(self.first.filter(|first| self.has_frozen(*first)));
         self.min_first = self.first.take().unwrap_or(self.min_first);
         self.first_lookup = None;
-        self.members.values_mut().for_each(|entry| (entry.sponsor, entry.alive_after_lookup) = (None, false));
+        for entry in self.members.values_mut() {
+            entry.sponsor = None;
+            entry.alive_after_lookup = false;
+        }
         self.changed();
     }
 }

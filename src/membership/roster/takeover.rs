@@ -46,7 +46,7 @@ impl Roster {
 
     /// Returns whether a listed address that has not replied is skipped at the moment.
     pub(crate) fn is_address_skipped(&self, address: SocketAddr) -> bool {
-        self.placeholders.get(&address).is_some_and(|it| it.watch.is_skipped())
+        self.placeholders.get(&address).is_some_and(|placeholder| placeholder.watch.is_skipped())
     }
 
     /// Returns how many listed addresses have not replied, and still count.
@@ -82,7 +82,7 @@ impl Roster {
 
     /// Returns whether [`Roster::overdue_addresses`] is going to release an address when `patience` has passed.
     pub(crate) fn awaits_overdue_address(&self, now: Timestamp) -> bool {
-        let has_silent_address = self.unresolved().chain(self.never_heard()).any(|it| !self.has_known(it));
+        let has_silent_address = self.unresolved().chain(self.never_heard()).any(|address| !self.has_known(address));
         let is_early = now.since(self.started) < self.settings.patience.saturating_add(self.silence.own_wait());
         self.allows_takeover() && has_silent_address && is_early && self.outnumbers_silent_pods(now)
     }

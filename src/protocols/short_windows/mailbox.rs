@@ -108,6 +108,7 @@ impl CallerMailbox {
         let is_new = seat.number < Seat::MOST
             && self.seats.get(&from).is_none_or(|seats| !seats.contains_key(&seat.number))
             && (self.seats.contains_key(&from) || self.seats.len() < MAX_LEAVERS);
+
         if is_new {
             Arc::make_mut(&mut self.seats).entry(from).or_default().insert(seat.number, seat);
         }
@@ -122,6 +123,7 @@ impl CallerMailbox {
             let last = Timestamp::from_unix_ms(seat.end.unix_ms().saturating_sub(1));
             windows.iter().chain([&WindowLength::MINUTE]).any(|window| now < window.window_at(last).end().plus(EPSILON))
         };
+
         if self.seats.values().any(|seats| !seats.values().any(lasts)) {
             Arc::make_mut(&mut self.seats).retain(|_, seats| seats.values().any(lasts));
         }

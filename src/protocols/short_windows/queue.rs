@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::account::{Account, RejectReason};
+use super::account::{Account, Denial, RejectReason};
 use crate::message::caller_update::CallerOp;
 use crate::quota::Timestamp;
 
@@ -40,21 +40,25 @@ impl Queue {
     pub(super) fn reject(
         &mut self,
         account: &mut Account,
-        (min_shortfall, why): (u64, RejectReason),
+        denial: Denial,
         decided: &mut Vec<(Ticket, Result<(), RejectReason>)>,
-        say: &mut Vec<(usize, CallerOp)>,
+        messages: &mut Vec<(usize, CallerOp)>,
     ) -> bool {
         let before = self.requests.len();
         self.requests.retain(|parked| {
-            let is_refused = account.shortfall(parked.amount) >= min_shortfall;
+            let is_refused = account.shortfall(parked.amount) >= denial.min_shortfall;
             if is_refused {
-                decided.push((parked.ticket, Err(why)));
+                decided.push((parked.ticket, Err(denial.reason)));
             }
             !is_refused
         });
+
         for index in 0..account.others.len() {
-            say.extend(account.reject(index, min_shortfall, before > 0).map(|refusal| (index, refusal)));
+            if let Some(refusal) = account.reject(index, denial.min_shortfall, before > 0) {
+                messages.push((index, refusal));
+            }
         }
+
         self.requests.len() < before
     }
 }

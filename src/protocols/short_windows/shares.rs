@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::account::Account;
+use super::table::AccountKey;
 use crate::membership::roster::{Leaving, Shared, Snapshot};
 use crate::message::ReplicaId;
 use crate::quota::{CallerId, Timestamp};
@@ -50,21 +51,23 @@ impl Shares {
     }
 
     /// Credits an account with the shares that it does not have yet.
-    pub(super) fn allocate(&self, account: &mut Account, (caller, start): (CallerId, Timestamp), fleet: &Snapshot) {
-        account.is_reclaimed |= fleet.is_reclaimed(start);
-        account.allocate(self.share(account, (caller, start), fleet));
+    pub(super) fn allocate(&self, account: &mut Account, name: AccountKey, fleet: &Snapshot) {
+        account.is_reclaimed |= fleet.is_reclaimed(name.start);
+        account.allocate(self.share(account, name, fleet));
     }
 
     /// Returns how much of a caller's limit this replica starts the window with: its own share, plus those that it took
     /// over from replicas that have left.
-    pub(super) fn share(&self, account: &Account, (caller, start): (CallerId, Timestamp), fleet: &Snapshot) -> u64 {
+    pub(super) fn share(&self, account: &Account, name: AccountKey, fleet: &Snapshot) -> u64 {
         if self.is_closed {
             return 0;
         }
+
+        let AccountKey { start, caller } = name;
         let limit = Shared { caller, start, amount: account.limit };
         let received = self.received.iter().filter(|left| left.start == start && !account.is_handed_over(left.from));
-        let left: u64 = received.map(|left| fleet.share_of((left.from, left.seats), limit)).sum();
-        fleet.share(limit) + left
+        let inherited: u64 = received.map(|left| fleet.share_of(left.from, left.seats, limit)).sum();
+        fleet.share(limit) + inherited
     }
 
     /// Returns a bitmask, by seat number, of the seats that this leaving replica passes on for a window. A seat
@@ -72,13 +75,15 @@ impl Shares {
     /// and those that it fully received from replicas that left earlier.
     pub(super) fn seats(&self, start: Timestamp, leaving: &Leaving) -> u64 {
         let assignments = leaving.assignments.iter();
-        let complete = assignments.filter(|it| it.inherited_from.is_none_or(|seat| self.has_received(seat, start)));
+        let complete = assignments.filter(|assignment| {
+            assignment.inherited_from.is_none_or(|(from, number)| self.has_received(from, number, start))
+        });
         complete.fold(0, |set, assignment| set | (1 << assignment.seat.number))
     }
 
     /// Returns whether this replica has fully taken over seat `number` from the leaving replica `from`, for the window
     /// at `start`. It may then allocate that seat's share of callers' limits.
-    fn has_received(&self, (from, number): (ReplicaId, u8), start: Timestamp) -> bool {
+    fn has_received(&self, from: ReplicaId, number: u8, start: Timestamp) -> bool {
         let received = self.received.iter().find(|left| left.from == from && left.start == start);
         received.is_some_and(|left| left.seats & (1 << number) != 0)
     }

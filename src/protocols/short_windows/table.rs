@@ -60,10 +60,12 @@ impl AccountTable {
     pub(super) fn open(&mut self, name: AccountKey, before: Timestamp, max_callers: usize) {
         let (kept, was_contended) = if self.expired.start == before && !self.expired.all.is_empty() {
             let ExpiredWindow { all, contended, .. } = &self.expired;
-            (all.len(), all.binary_search(&name.caller).ok().map(|_| contended.binary_search(&name.caller).is_ok()))
+            let was_present = all.binary_search(&name.caller).is_ok();
+            (all.len(), was_present.then(|| contended.binary_search(&name.caller).is_ok()))
         } else {
             (self.len(before), self.get(AccountKey { start: before, ..name }).map(Account::is_contended))
         };
+
         let page = self.windows.entry(name.start).or_default();
         let has_room = match was_contended {
             // A caller from the previous window may exceed the maximum. Because clocks differ, it may have entered that
@@ -71,6 +73,7 @@ impl AccountTable {
             Some(_) => page.accounts.len() < max_callers.saturating_mul(2),
             None => kept + page.new_callers < max_callers,
         };
+
         if has_room {
             page.new_callers += usize::from(was_contended.is_none());
             page.accounts.insert(name.caller, Box::new(Account::new(was_contended == Some(true))));

@@ -11,7 +11,7 @@ use crate::message::ReplicaId;
 use crate::message::caller_update::CallerOp;
 use crate::message::compat::encode_report;
 use crate::message::report::{Kind, Usage};
-use crate::protocols::short_windows::account::Account;
+use crate::protocols::short_windows::account::{Account, SentSummary};
 use crate::protocols::short_windows::table::AccountKey;
 use crate::quota::{CallerId, Key, Timestamp, Unit, WindowId};
 
@@ -52,11 +52,14 @@ impl Accounts {
         let name = self.current_key(caller, now);
         let account = self.accounts.get(name)?;
         let reported = || account.fleet_usage(name.start, shared_limit(name, account), fleet);
+
         // Fallback for when there are no usage reports: all quota that is not known to be left counts as used. That
         // includes quota transferred to peers, and shares that the primary could not recall.
         let left = here.saturating_add(if was_exhausted { account.left } else { elsewhere });
         let by_rights = Usage { used: account.limit.saturating_sub(left), left, in_flight: account.in_flight };
-        Some(Figures { fleet: self.reports_usage.then(reported).flatten().unwrap_or(by_rights), here, owed })
+
+        let by_reports = if self.reports_usage { reported() } else { None };
+        Some(Figures { fleet: by_reports.unwrap_or(by_rights), here, owed })
     }
 
     /// Returns the callers that have an account here in the window that begins at `start`.
@@ -121,9 +124,12 @@ impl Accounts {
     }
 
     /// Sends the peer a usage report just before a message that requests, transfers or returns quota.
-    pub(super) fn attach_usage(&mut self, name: AccountKey, index: usize, say: CallerOp, fleet: &Snapshot) {
-        match say {
-            _ if !self.reports_usage => {}
+    pub(super) fn attach_usage(&mut self, name: AccountKey, index: usize, op: CallerOp, fleet: &Snapshot) {
+        if !self.reports_usage {
+            return;
+        }
+
+        match op {
             CallerOp::Give { .. } => self.send_usage(name, index, Kind::Summary, fleet),
             CallerOp::Ask { .. } | CallerOp::Return { .. } | CallerOp::HandOver => {
                 self.send_usage(name, index, Kind::Attached, fleet)
@@ -137,7 +143,8 @@ impl Accounts {
         &mut self,
         from: ReplicaId,
         name: AccountKey,
-        (kind, usage): (Kind, Usage),
+        kind: Kind,
+        usage: Usage,
         fleet: &Snapshot,
     ) {
         let Some(account) = self.accounts.get_mut(name) else { return };
@@ -145,15 +152,20 @@ impl Accounts {
         let index = account.index_of(from);
         let other = &mut account.others[index];
         other.sends_usage = true;
+
         if kind == Kind::Summary {
             let reports = account.reports();
-            (reports.received, reports.expires, reports.queried_at) = (Some(usage), self.now.plus(FRESH), None);
+            reports.received = Some(usage);
+            reports.expires = self.now.plus(FRESH);
+            reports.queried_at = None;
             return;
         }
+
         other.usage = Some(usage);
         // A peer that reports has opened an account for the caller, and with it may have taken its initial share.
         // Remember that, so that the primary recalls it when needed.
         other.may_hold_rights |= kind != Kind::Attached && (index == known || usage.left > 0);
+
         if kind == Kind::Query {
             self.send_usage(name, index, Kind::Summary, fleet);
         }
@@ -165,16 +177,18 @@ impl Accounts {
     fn correct_summaries(&mut self, name: AccountKey, fleet: &Snapshot) {
         let Some(account) = self.accounts.get(name) else { return };
         let others = account.others.iter().enumerate();
-        let mut in_use = others.filter(|(_, other)| self.now < other.summary.1).peekable();
+        let mut in_use = others.filter(|(_, other)| self.now < other.summary.expires).peekable();
         if in_use.peek().is_none() {
             return;
         }
+
         let reports = account.sum_reports(None, shared_limit(name, account), fleet);
         let total = account.own_usage(name.start).plus(reports).used;
         let outdated = in_use.filter(|(_, other)| {
             let elsewhere = total.saturating_sub(other.usage.map_or(0, |usage| usage.used));
-            elsewhere.saturating_sub(other.summary.0) > account.limit / TOLERANCE && other.sends_usage
+            elsewhere.saturating_sub(other.summary.used) > account.limit / TOLERANCE && other.sends_usage
         });
+
         for index in outdated.map(|(index, _)| index).collect::<Vec<_>>() {
             self.send_usage(name, index, Kind::Summary, fleet);
         }
@@ -182,19 +196,22 @@ impl Accounts {
 
     fn send_usage(&mut self, name: AccountKey, index: usize, kind: Kind, fleet: &Snapshot) {
         let Some(account) = self.accounts.get(name) else { return };
-        let (to, own) = (account.others[index].id, account.usage_to_report(name.start, fleet));
+        let to = account.others[index].id;
+        let own = account.usage_to_report(name.start, fleet);
         let key = Key { quota: self.key.quota.with_amount(account.limit), ..self.key };
         let usage = match kind {
             Kind::Summary => own.plus(account.sum_reports(Some(index), shared_limit(name, account), fleet)),
             _ => Usage { used: own.used.saturating_add(account.inherited(Some(index))), ..own },
         };
+
         match self.accounts.get_mut(name) {
             Some(account) if kind == Kind::Summary => {
-                account.others[index].summary = (usage.used, self.now.plus(FRESH))
+                account.others[index].summary = SentSummary { used: usage.used, expires: self.now.plus(FRESH) }
             }
             Some(account) => account.reports().sent = Some(usage),
             None => {}
         }
+
         self.outbox.push((to, encode_report(key, WindowId::starting(name.start), name.caller, kind, usage)));
     }
 
@@ -202,24 +219,31 @@ impl Accounts {
         if !self.reports_usage {
             return;
         }
+
         let primary = fleet.primary(name.caller, name.start);
         if primary == fleet.me() {
             return self.correct_summaries(name, fleet);
         }
+
         let Some(account) = self.accounts.get_mut(name) else { return };
-        let (own, limit, now) = (account.own_usage(name.start), account.limit, self.now);
+        let own = account.own_usage(name.start);
+        let limit = account.limit;
+        let now = self.now;
         // A replica that holds the whole limit knows the exact usage and need not report. Peers learn the usage when
         // they recall its rights.
         let holds_all = own.used.saturating_add(own.left) >= limit;
         let is_in_debt = account.owed() > 0;
         let reports = account.reports();
+
         let step = (limit / RESOLUTION / fleet.size()).max(1);
         let differs = |sent: Usage| {
-            sent.left.abs_diff(own.left) >= step.min(own.left).max(1)
-                || sent.used.abs_diff(own.used) >= if is_in_debt { 1 } else { step }
+            let left_step = step.min(own.left).max(1);
+            let used_step = if is_in_debt { 1 } else { step };
+            sent.left.abs_diff(own.left) >= left_step || sent.used.abs_diff(own.used) >= used_step
         };
         let has_changed = !holds_all && reports.sent.is_none_or(differs);
         let has_settled = reports.sent.is_some_and(|sent| sent.in_flight > 0) && own.in_flight == 0;
+
         let is_current = may_query && std::mem::take(&mut reports.came_with_rights);
         let wants_reply = may_query && !holds_all && (now >= reports.expires || (has_changed && !is_current));
         if wants_reply {
@@ -228,11 +252,12 @@ impl Accounts {
         } else if !has_changed && !has_settled {
             return;
         }
+
         let index = account.index_of(primary);
-        let sent = self.outbox.len();
+        let first_new = self.outbox.len();
         self.send_usage(name, index, if wants_reply { Kind::Query } else { Kind::Update }, fleet);
         if !wants_reply && !has_changed {
-            self.deferred.extend(self.outbox.drain(sent..));
+            self.deferred.extend(self.outbox.drain(first_new..));
         }
     }
 

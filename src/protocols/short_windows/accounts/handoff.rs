@@ -25,14 +25,17 @@ impl Accounts {
     pub(crate) fn hand_over(&mut self, fleet: &Snapshot, budget: &mut usize, now: Timestamp) -> bool {
         let now = self.advance(now);
         let Some(leaving) = fleet.leaving() else { return true };
+
         if !self.shares.is_closed {
             if *budget == 0 {
                 return false;
             }
             self.begin_handoff(leaving, fleet, now);
         }
+
         let grid = self.key.quota.grid();
         self.shares.handed.retain(|start, _| now < grid.window_at(*start).end());
+
         let due = self.shares.handed.iter().filter(|(_, handed)| now >= handed.retry_at).map(|(start, _)| *start);
         for start in due.collect::<Vec<_>>() {
             if *budget == 0 {
@@ -40,6 +43,7 @@ impl Accounts {
             }
             *budget = budget.saturating_sub(self.send_handoff(start, leaving.target, fleet, now));
         }
+
         self.shares.handed.is_empty()
     }
 
@@ -50,20 +54,24 @@ impl Accounts {
         // not have opened yet, and the target would ignore messages about it.
         let has_next_share = leaving.assignments.iter().any(|assignment| assignment.seat.end > current.end());
         let next = (has_next_share || self.accounts.len(current.end()) > 0).then(|| current.end());
+
         for start in [current.start()].into_iter().chain(next) {
             let seats = self.shares.seats(start, leaving);
             let callers = self.accounts.callers(start, |_| true);
             for caller in &callers {
-                let Some(account) = self.accounts.get_mut(AccountKey { start, caller: *caller }) else { continue };
+                let key = AccountKey { start, caller: *caller };
+                let Some(account) = self.accounts.get_mut(key) else { continue };
                 account.drain_wallet(start);
-                self.shares.allocate(account, (*caller, start), fleet);
+                self.shares.allocate(account, key, fleet);
                 account.is_shared = true;
                 let index = account.index_of(leaving.target);
                 account.others[index].is_handed_over = true;
             }
+
             let callers = callers.len() as u64;
             self.shares.handed.insert(start, Handed { callers, seats, retry_at: now, backoff: INITIAL_BACKOFF });
         }
+
         self.shares.is_closed = true;
     }
 
@@ -78,12 +86,14 @@ impl Accounts {
             account.transfer(index, u64::MAX);
             self.send(key, index, CallerOp::HandOver, fleet);
         }
+
         if let Some(handed) = self.shares.handed.get_mut(&start) {
             handed.backoff *= 2;
             handed.retry_at = now.plus(handed.backoff);
             let summary = CallerOp::HandedOver { callers: handed.callers, seats: handed.seats };
             self.send_for_shard(start, target, summary);
         }
+
         marked.len() + 1
     }
 
@@ -91,7 +101,8 @@ impl Accounts {
     /// It goes to the caller's primary or, if no peer can be the primary, to the handoff target.
     pub(super) fn pass_on(&mut self, key: AccountKey, fleet: &Snapshot) {
         let Some(leaving) = fleet.leaving() else { return };
-        let peer_waits = self.accounts.get(key).is_some_and(|account| account.others.iter().any(|it| it.need > 0));
+        let peer_waits =
+            self.accounts.get(key).is_some_and(|account| account.others.iter().any(|other| other.need > 0));
         if !peer_waits && !self.waiting.contains_key(&key) {
             let primary = fleet.primary(key.caller, key.start);
             let peer = if primary == fleet.me() { leaving.target } else { primary };
@@ -106,7 +117,8 @@ impl Accounts {
         &mut self,
         from: ReplicaId,
         start: Timestamp,
-        (callers, seats): (u64, u64),
+        callers: u64,
+        seats: u64,
         fleet: &Snapshot,
     ) {
         let known = fleet.seats_of(from).fold(0, |set, (number, _)| set | (1 << number));
@@ -117,6 +129,7 @@ impl Accounts {
             self.shares.expected_until = self.now.plus(SUMMARY_REPEATED_WITHIN);
             return;
         }
+
         let arrived = self.accounts.callers(start, |account| account.is_handed_over(from)).len() as u64;
         let received = Received { from, start, seats };
         if arrived == callers && !self.shares.received.contains(&received) {
@@ -125,6 +138,7 @@ impl Accounts {
             self.shares.received.push(received);
             self.return_inherited(start, fleet);
         }
+
         self.send_for_shard(start, from, CallerOp::Received { callers: arrived });
     }
 
@@ -132,7 +146,9 @@ impl Accounts {
     fn return_inherited(&mut self, start: Timestamp, fleet: &Snapshot) {
         for caller in self.accounts.callers(start, |account| account.is_shared && account.is_collected) {
             let key = AccountKey { start, caller };
-            self.accounts.get_mut(key).into_iter().for_each(|account| account.drain_wallet(start));
+            if let Some(account) = self.accounts.get_mut(key) {
+                account.drain_wallet(start);
+            }
             self.serve(key, None, false, fleet);
             self.return_rights(key, u64::MAX, fleet);
             self.fill_wallet(key);
@@ -148,7 +164,9 @@ impl Accounts {
 
     /// Sends a message that concerns this whole shard instead of one caller.
     fn send_for_shard(&mut self, start: Timestamp, to: ReplicaId, op: CallerOp) {
-        let (key, caller, window) = (self.key, self.shares.part, WindowId::starting(start));
+        let key = self.key;
+        let caller = self.shares.part;
+        let window = WindowId::starting(start);
         self.outbox.push((to, CallerUpdate { key, window, caller, given: 0, had: 0, owed: 0, say: op }));
     }
 }

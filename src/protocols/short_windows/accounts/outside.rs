@@ -17,6 +17,21 @@ const RETURNED: u64 = 1 << 63;
 /// charge in full, so that an equal refund does not also cancel earlier usage.
 const MAX_AMOUNT: u64 = 1 << 48;
 
+/// The peer that forwarded a refund.
+#[derive(Clone, Copy)]
+struct Forwarder {
+    index: usize,
+    /// The bitmask of the peers that the refund has visited.
+    asked: u64,
+}
+
+/// A part of a refund to send to the peer at `index`.
+struct Forward {
+    index: usize,
+    amount: u64,
+    asked: u64,
+}
+
 impl Accounts {
     /// Charges an amount to the current window, even if this replica owns less quota than that. Returns false if there
     /// are too many callers to open an account.
@@ -29,6 +44,7 @@ impl Accounts {
     ) -> bool {
         let now = self.advance(now);
         let start = self.window_at(now).start();
+
         let has_room = self.open(AccountKey { start, caller }, limit, fleet);
         if has_room {
             self.settle(Charge { caller, start, reserved: 0, used: amount.min(MAX_AMOUNT) }, fleet, now);
@@ -59,7 +75,8 @@ impl Accounts {
         &mut self,
         name: AccountKey,
         index: usize,
-        (total, asked): (u64, u64),
+        total: u64,
+        asked: u64,
         fleet: &Snapshot,
     ) {
         let Some(account) = self.accounts.get_mut(name) else { return };
@@ -67,17 +84,19 @@ impl Accounts {
         let new = other.unplaced.merge_received(total);
         other.may_hold_rights = true; // The peer has an open account, so it may hold a share.
         let rest = self.refund_locally(name, new, fleet);
-        self.forward_refund(name, rest, Some((index, asked)), fleet);
+        self.forward_refund(name, rest, Some(Forwarder { index, asked }), fleet);
     }
 
     /// Refunds at most what was charged on this replica, and returns the remainder.
     fn refund_locally(&mut self, name: AccountKey, amount: u64, fleet: &Snapshot) -> u64 {
         let Some(account) = self.accounts.get_mut(name) else { return amount };
         account.drain_wallet(name.start);
+
         let placed = amount.min(account.used);
         let charge = Charge { caller: name.caller, start: name.start, reserved: placed, used: 0 };
         let was_empty = account.free() == 0;
         self.settle(charge, fleet, self.now);
+
         if was_empty {
             self.report_refund(name, fleet);
         }
@@ -86,22 +105,32 @@ impl Accounts {
 
     /// Forwards a refund that could not be applied here to the caller's primary. The primary tries the peers that had
     /// rights, one after another. Any amount that none of them can apply is counted as never charged.
-    fn forward_refund(&mut self, name: AccountKey, mut rest: u64, from: Option<(usize, u64)>, fleet: &Snapshot) {
+    fn forward_refund(&mut self, name: AccountKey, mut rest: u64, from: Option<Forwarder>, fleet: &Snapshot) {
         let primary = fleet.primary(name.caller, name.start);
-        let Some(account) = self.accounts.get_mut(name).filter(|_| rest > 0) else { return };
+        let Some(account) = self.accounts.get_mut(name) else { return };
+        if rest == 0 {
+            return;
+        }
+
         let mut forwards = Vec::new();
         if primary != fleet.me() {
             match from {
-                None => forwards.push((account.index_of(primary), std::mem::take(&mut rest), 0)),
-                Some((index, asked)) if asked & RETURNED == 0 && asked > 0 => {
-                    forwards.push((index, std::mem::take(&mut rest), asked | RETURNED));
+                None => {
+                    let index = account.index_of(primary);
+                    forwards.push(Forward { index, amount: std::mem::take(&mut rest), asked: 0 });
+                }
+                Some(Forwarder { index, asked }) if asked & RETURNED == 0 && asked > 0 => {
+                    forwards.push(Forward { index, amount: std::mem::take(&mut rest), asked: asked | RETURNED });
                 }
                 Some(_) => {}
             }
         } else {
-            let asked = from.map_or(0, |(index, asked)| asked & !RETURNED | bit(index));
+            let asked = from.map_or(0, |from| from.asked & !RETURNED | bit(from.index));
             let holders = fleet.holders(name.caller, name.start);
-            holders.iter().for_each(|holder| account.expect_share_at(*holder));
+            for holder in &holders {
+                account.expect_share_at(*holder);
+            }
+
             let share = account.limit.div_ceil(2);
             let others = account.others.iter().enumerate().filter(|(index, _)| bit(*index) & !asked != 0);
             let others = others.map(|(index, other)| {
@@ -110,17 +139,22 @@ impl Accounts {
             });
             let mut others: Vec<(u64, usize)> = others.collect();
             others.sort_unstable_by_key(|(most, _)| std::cmp::Reverse(*most));
+
             for (most, index) in others {
                 let part = rest.min(most);
                 rest -= part;
-                forwards.extend((part > 0).then_some((index, part, asked | bit(index))));
+                if part > 0 {
+                    forwards.push(Forward { index, amount: part, asked: asked | bit(index) });
+                }
             }
         }
-        for (index, part, asked) in forwards {
+
+        for Forward { index, amount, asked } in forwards {
             let Some(account) = self.accounts.get_mut(name) else { return };
-            let total = account.others[index].unplaced.add_sent(part);
+            let total = account.others[index].unplaced.add_sent(amount);
             self.send(name, index, CallerOp::Unplaced { total, asked }, fleet);
         }
+
         self.unplaced = self.unplaced.saturating_add(rest);
     }
 }

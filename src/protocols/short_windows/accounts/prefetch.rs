@@ -7,7 +7,7 @@
 //! Invariant: a prefetch is an ordinary request, sent once. If it is lost, the caller's requests fetch quota as usual.
 
 use super::Accounts;
-use super::request::request_rights;
+use super::request::{RightsRequest, request_rights};
 use crate::membership::roster::Snapshot;
 use crate::protocols::short_windows::account::Account;
 use crate::protocols::short_windows::table::AccountKey;
@@ -34,12 +34,14 @@ pub(crate) struct Sticky {
 
 impl Sticky {
     fn new(name: AccountKey, account: &Account) -> Self {
-        let (limit, used) = (account.local_limit, account.own_usage(name.start).used);
+        let limit = account.local_limit;
+        let used = account.own_usage(name.start).used;
         let expected = if account.cannot_wait {
             used.max(account.peak).saturating_mul(BURST_GROWTH)
         } else {
             used.saturating_add(limit.div_ceil(TOP_UP_DIVISOR))
         };
+
         Self { caller: name.caller, limit, cannot_wait: account.cannot_wait, is_light: expected <= limit / 2 }
     }
 }
@@ -49,16 +51,19 @@ impl Accounts {
     /// `budget`. Returns them once per window, shortly before `next` starts, provided that some budget is left.
     pub(crate) fn take_sticky_callers(&mut self, next: Window, budget: &mut usize, now: Timestamp) -> Vec<Sticky> {
         let now = self.advance(now);
+
         // Peers accept messages about a window only from a short lead time before its start. Let a quarter of that lead
         // time pass first, for peers whose clocks are behind.
         let is_due = now >= next.opens().plus(self.key.quota.window().lead() / 4) && now < next.start();
         if !is_due || *budget == 0 || self.last_prefetched >= next.start() {
             return Vec::new();
         }
+
         self.last_prefetched = next.start();
         let callers = self.accounts.callers(self.current.start(), Account::is_sticky);
-        *budget =
-            budget.saturating_sub(callers.len().max(self.accounts.len(self.current.start()) / SCANS_PER_PREFETCH));
+        let scan_work = self.accounts.len(self.current.start()) / SCANS_PER_PREFETCH;
+        *budget = budget.saturating_sub(callers.len().max(scan_work));
+
         let names = callers.into_iter().map(|caller| AccountKey { start: self.current.start(), caller });
         names.filter_map(|name| Some(Sticky::new(name, self.accounts.get(name)?))).collect()
     }
@@ -73,9 +78,11 @@ impl Accounts {
             let Some(account) = self.accounts.get_mut(name).filter(|account| account.local_limit == 0) else {
                 continue;
             };
+
             account.prefetched_limit = limit;
             account.cannot_wait = cannot_wait;
             account.top_up_below = if is_light { limit.div_ceil(TOP_UP_DIVISOR) } else { 0 };
+
             let missing = account.shortfall(if is_light { limit / 2 } else { limit });
             self.request_ahead(name, missing, fleet);
         }
@@ -83,7 +90,11 @@ impl Accounts {
 
     /// Requests the second half of the limit for a caller that was light and has nearly spent the first.
     pub(super) fn top_up(&mut self, name: AccountKey, fleet: &Snapshot) {
-        let Some(account) = self.accounts.get_mut(name).filter(|it| it.free() < it.top_up_below) else { return };
+        let Some(account) = self.accounts.get_mut(name) else { return };
+        if account.free() >= account.top_up_below {
+            return;
+        }
+
         account.top_up_below = 0;
         if !account.is_shared && !account.is_contended() && !self.shares.is_closed {
             // The smallest request is enough, because a sole requester gets all that the primary has.
@@ -93,9 +104,14 @@ impl Accounts {
 
     /// Requests rights that no request waits for yet.
     fn request_ahead(&mut self, name: AccountKey, amount: u64, fleet: &Snapshot) {
-        let Some(account) = self.accounts.get_mut(name).filter(|_| amount > 0) else { return };
-        let mut say = Vec::new();
-        request_rights(account, name, (amount, amount), (false, self.now), fleet, &mut say);
-        say.into_iter().for_each(|(index, say)| self.send(name, index, say, fleet));
+        let Some(account) = self.accounts.get_mut(name) else { return };
+        if amount == 0 {
+            return;
+        }
+
+        let request = RightsRequest { need: amount, want: amount, is_retry: false };
+        let mut messages = Vec::new();
+        request_rights(account, name, request, self.now, fleet, &mut messages);
+        self.send_all(name, messages, fleet);
     }
 }

@@ -6,28 +6,44 @@ use crate::protocols::short_windows::account::Account;
 use crate::protocols::short_windows::table::AccountKey;
 use crate::quota::Timestamp;
 
+/// The rights that an account lacks.
+#[derive(Clone, Copy)]
+pub(super) struct RightsRequest {
+    /// The smallest amount that would satisfy any waiter.
+    pub(super) need: u64,
+    /// The amount that would satisfy all waiters.
+    pub(super) want: u64,
+    pub(super) is_retry: bool,
+}
+
 /// Requests the missing quota from the caller's primary or, on the primary, recalls spare quota from peers. Returns
 /// whether a reply is expected.
 pub(super) fn request_rights(
     account: &mut Account,
     name: AccountKey,
-    (need, want): (u64, u64),
-    (again, now): (bool, Timestamp),
+    request: RightsRequest,
+    now: Timestamp,
     fleet: &Snapshot,
-    say: &mut Vec<(usize, CallerOp)>,
+    messages: &mut Vec<(usize, CallerOp)>,
 ) -> bool {
+    let RightsRequest { need, want, is_retry } = request;
+
     let primary = fleet.primary(name.caller, name.start);
     // While pods come and go, two can each take the other for the primary. One that is asked in turn acts as the primary.
     let is_asked_back = account.others.iter().any(|other| other.id == primary && other.need > 0);
     if primary != fleet.me() && !is_asked_back {
         let index = account.index_of(primary);
-        if account.others[index].try_request(again, fleet.round_trip, now) {
-            say.push((index, CallerOp::Ask { need, want }));
+        if account.others[index].try_request(is_retry, fleet.round_trip, now) {
+            messages.push((index, CallerOp::Ask { need, want }));
         }
         return true;
     }
+
     let holders = fleet.holders(name.caller, name.start);
-    holders.iter().for_each(|holder| account.expect_share_at(*holder));
+    for holder in &holders {
+        account.expect_share_at(*holder);
+    }
+
     // A replica that has left passed its quota to a successor, its handoff target. Recall it from there.
     let left: Vec<usize> = (0..account.others.len()).filter(|index| account.others[*index].may_hold_rights).collect();
     for index in left {
@@ -39,31 +55,35 @@ pub(super) fn request_rights(
             }
         }
     }
+
     // A replica that leaves does not pass on whom it has lent quota to, and neither does one that was the primary
     // until a new one joined or it became unreachable. So ask every peer once before rejecting.
     if !account.others.iter().any(|other| other.may_hold_rights && fleet.is_reachable(other.id)) {
         let changes = fleet.changes(name.start, |id| account.others.iter().any(|other| other.id == id));
         let lost_holders = holders.iter().filter(|holder| !fleet.is_reachable(**holder)).count();
         let changes = changes.wrapping_add(lost_holders as u16);
-        if std::mem::replace(&mut account.changes, changes) != changes {
+        if account.changes != changes {
+            account.changes = changes;
             for peer in fleet.reachable_peers() {
                 let index = account.index_of(peer);
                 account.others[index].may_hold_rights = true;
             }
         }
     }
+
     // First recall only from peers that still have their untouched initial share. Quota that peers requested is mostly
     // spent, and recalling it too would take a third more messages. An early retry does not recall it either,
     // because a slow reply would then bring both halves of a light caller's limit to this replica.
     let expects_share = account.others.iter().any(|other| other.has_its_share() && fleet.is_reachable(other.id));
-    let shares_first = expects_share && (account.await_share(fleet.round_trip, now) || !again);
+    let shares_first = expects_share && (account.await_share(fleet.round_trip, now) || !is_retry);
     account.has_recalled_both |= !shares_first && account.may_regain_both_halves();
+
     let mut waits = false;
     for (index, other) in account.others.iter_mut().enumerate() {
         if other.may_hold_rights && fleet.is_reachable(other.id) && (other.has_its_share() || !shares_first) {
             waits = true;
-            if other.try_request(again, fleet.round_trip, now) {
-                say.push((index, CallerOp::Recall));
+            if other.try_request(is_retry, fleet.round_trip, now) {
+                messages.push((index, CallerOp::Recall));
             }
         }
     }

@@ -37,14 +37,17 @@ impl Accounts {
         if self.stand_in.check_at.is_none_or(|at| self.now < at) {
             return;
         }
+
         for (holder, mut names) in std::mem::take(&mut self.stand_in.missed) {
             while names.first().is_some_and(|name| name.start < self.current.start()) {
                 names.pop_first();
             }
+
             if fleet.is_reachable(holder) {
                 for name in names.into_iter().filter(|name| fleet.primary(name.caller, name.start) == holder) {
                     let Some(account) = self.accounts.get_mut(name) else { continue };
-                    let (index, left) = (account.index_of(holder), account.spendable(name.start));
+                    let index = account.index_of(holder);
+                    let left = account.spendable(name.start);
                     if left > 0 {
                         self.send(name, index, CallerOp::Return { left }, fleet);
                     }
@@ -53,6 +56,7 @@ impl Accounts {
                 self.stand_in.missed.insert(holder, names);
             }
         }
+
         self.stand_in.check_at = (!self.stand_in.missed.is_empty()).then(|| self.now.plus(CHECK_INTERVAL));
     }
 }
