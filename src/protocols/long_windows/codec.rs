@@ -39,12 +39,16 @@ impl Message {
         let mut out = Encoder::default();
         match self {
             Self::Status(status) => {
+                out.numbers([0, status.version, status.echo]).word(status.digest).writer(status.writer);
+
                 let Status { wants_reply, is_active, is_settled, is_blocking, counts_you, .. } = *status;
                 let flags = [wants_reply, is_active, is_settled, is_blocking, counts_you];
-                out.numbers([0, status.version, status.echo]).word(status.digest).writer(status.writer);
-                let more = status.succession.map(|it| [true, it.lacks_members, it.would_inherit, it.has_your_share]);
+                let more = status.succession.map(|succession| {
+                    [true, succession.lacks_members, succession.would_inherit, succession.has_your_share]
+                });
                 let flags = flags.into_iter().chain(more.into_iter().flatten());
                 out.numbers([flags.rev().fold(0, |bits, flag| bits << 1 | u64::from(flag))]);
+
                 if let Some(Succession { epoch, successor, predecessor, .. }) = status.succession {
                     out.word(epoch).numbers([successor, predecessor]);
                 }
@@ -54,13 +58,18 @@ impl Message {
                 for Update { key, row, proposal, in_flight } in updates {
                     out.key(key).row(row).numbers([in_flight << 1 | u64::from(proposal.is_some())]);
                     if let Some(included) = proposal {
-                        included.iter().fold(out.numbers([included.len() as u64]), Encoder::row);
+                        out.numbers([included.len() as u64]);
+                        for row in included {
+                            out.row(row);
+                        }
                     }
                 }
             }
             Self::Ack { span, is_backup, objections } => {
                 out.numbers([2, span.from, span.to, (*is_backup).into(), objections.len() as u64]);
-                objections.iter().fold(&mut out, |out, (key, row)| out.key(key).row(row));
+                for (key, row) in objections {
+                    out.key(key).row(row);
+                }
             }
             Self::Ask { id, key, limit, want } => _ = out.numbers([3, *id]).key(key).numbers([*limit, *want]),
             Self::Reply(reply) => {
@@ -78,7 +87,10 @@ impl Message {
                 out.numbers([8, *id]).word(range.prefix).numbers([range.depth.into()]).after(range);
             }
             Self::Balances { id, next, share, balances } => {
-                share.iter().fold(out.numbers([9, *id, *next as u64, share.is_some().into()]), Encoder::share);
+                out.numbers([9, *id, *next as u64, share.is_some().into()]);
+                if let Some(share) = share {
+                    out.share(share);
+                }
                 out.numbers([balances.len() as u64]);
                 for Balance { key, row, pending, max_confirmed } in balances {
                     out.key(key).row(row).numbers([*pending, *max_confirmed]);
@@ -109,12 +121,17 @@ impl Message {
             4 => Self::Reply(input.reply()?),
             5 => Self::Received { number: input.number()? },
             6 => {
-                let (id, prefix, depth, hash) = (input.number()?, input.word()?, input.depth()?, input.word()?);
+                let id = input.number()?;
+                let prefix = input.word()?;
+                let depth = input.depth()?;
+                let hash = input.word()?;
                 Self::Pull { id, range: input.range(prefix, depth)?, hash }
             }
             7 => Self::Page { id: input.number()?, next: input.next()?, records: input.list(Decoder::record)? },
             8 => {
-                let (id, prefix, depth) = (input.number()?, input.word()?, input.depth()?);
+                let id = input.number()?;
+                let prefix = input.word()?;
+                let depth = input.depth()?;
                 Self::Inherit { id, range: input.range(prefix, depth)? }
             }
             9 => Self::Balances {
@@ -150,7 +167,9 @@ struct Encoder {
 
 impl Encoder {
     fn numbers<const N: usize>(&mut self, numbers: [u64; N]) -> &mut Self {
-        numbers.into_iter().for_each(|number| put_number(number, &mut self.bytes));
+        for number in numbers {
+            put_number(number, &mut self.bytes);
+        }
         self
     }
 
@@ -176,7 +195,10 @@ impl Encoder {
 
     fn after(&mut self, range: &Range) -> &mut Self {
         self.numbers([range.after.is_some().into()]);
-        range.after.iter().fold(self, |out, (key, writer)| out.key(key).writer(*writer))
+        if let Some((key, writer)) = &range.after {
+            self.key(key).writer(*writer);
+        }
+        self
     }
 
     fn pod(&mut self, id: PodId) -> &mut Self {
@@ -185,7 +207,10 @@ impl Encoder {
 
     fn share(&mut self, Share { among, parts, owners, epoch }: &Share) -> &mut Self {
         self.word(*epoch).numbers([*parts, among.len() as u64]);
-        among.iter().fold(self, |out, id| out.pod(*id).numbers([owners.contains(id).into()]))
+        for id in among {
+            self.pod(*id).numbers([owners.contains(id).into()]);
+        }
+        self
     }
 
     fn row(&mut self, row: &Row) -> &mut Self {
@@ -195,10 +220,12 @@ impl Encoder {
 
 /// Returns the index of a value, and whether it had to be added.
 fn index_in<T: PartialEq>(seen: &mut Vec<T>, value: T) -> (u64, bool) {
-    let known = seen.iter().position(|other| *other == value);
-    let index = known.unwrap_or(seen.len());
-    seen.extend(known.is_none().then_some(value));
-    (index as u64, known.is_none())
+    if let Some(index) = seen.iter().position(|other| *other == value) {
+        return (index as u64, false);
+    }
+
+    seen.push(value);
+    (seen.len() as u64 - 1, true)
 }
 
 struct Decoder<'a> {
@@ -232,12 +259,16 @@ impl Decoder<'_> {
     }
 
     fn key(&mut self) -> Option<AccountKey> {
-        let (caller, index) = ([self.word()?, self.word()?], usize::try_from(self.number()?).ok()?);
+        let caller = [self.word()?, self.word()?];
+
+        let index = usize::try_from(self.number()?).ok()?;
         if index == self.periods.len() {
-            let (limit, unit) = (self.word()?, self.number()?.try_into().ok()?);
+            let limit = self.word()?;
+            let unit = self.number()?.try_into().ok()?;
             let period = Period { limit, unit, start: self.time()?, end: self.time()? };
             self.periods.push(period);
         }
+
         Some(AccountKey { caller, period: *self.periods.get(index)? })
     }
 
@@ -251,8 +282,12 @@ impl Decoder<'_> {
     }
 
     fn row(&mut self) -> Option<Row> {
-        let (writer, charged, refunded) = (self.writer()?, self.number()?, self.number()?);
-        Some(Row { writer, charged, refunded, unproposed: self.number()? })
+        Some(Row {
+            writer: self.writer()?,
+            charged: self.number()?,
+            refunded: self.number()?,
+            unproposed: self.number()?,
+        })
     }
 
     fn record(&mut self) -> Option<Record> {
@@ -264,23 +299,32 @@ impl Decoder<'_> {
     }
 
     fn update(&mut self) -> Option<Update> {
-        let (key, row) = (self.key()?, self.row()?);
+        let key = self.key()?;
+        let row = self.row()?;
         let state = self.number()?;
         let proposal = if state & 1 == 1 { Some(self.list(Self::row)?) } else { None };
         Some(Update { key, row, proposal, in_flight: state >> 1 })
     }
 
     fn status(&mut self) -> Option<Status> {
-        let (version, echo, digest, writer) = (self.number()?, self.number()?, self.word()?, self.writer()?);
+        let version = self.number()?;
+        let echo = self.number()?;
+        let digest = self.word()?;
+        let writer = self.writer()?;
+
         let flags = self.number()?;
         let [wants_reply, is_active, is_settled, is_blocking, counts_you, more @ ..]: [bool; 9] =
             std::array::from_fn(|bit| flags >> bit & 1 == 1);
+
         let mut succession = None;
         if let [true, lacks_members, would_inherit, has_your_share] = more {
-            let (epoch, successor, predecessor) = (self.word()?, self.number()?, self.number()?);
+            let epoch = self.word()?;
+            let successor = self.number()?;
+            let predecessor = self.number()?;
             succession =
                 Some(Succession { epoch, successor, predecessor, lacks_members, would_inherit, has_your_share });
         }
+
         Some(Status {
             version,
             echo,
@@ -300,7 +344,8 @@ impl Decoder<'_> {
     }
 
     fn range(&mut self, prefix: u64, depth: u8) -> Option<Range> {
-        Some(Range { prefix, depth, after: if self.flag()? { Some((self.key()?, self.writer()?)) } else { None } })
+        let after = if self.flag()? { Some((self.key()?, self.writer()?)) } else { None };
+        Some(Range { prefix, depth, after })
     }
 
     fn next(&mut self) -> Option<Next> {
@@ -312,8 +357,10 @@ impl Decoder<'_> {
     }
 
     fn share(&mut self) -> Option<Share> {
-        let (epoch, parts) = (self.word()?, self.number()?);
+        let epoch = self.word()?;
+        let parts = self.number()?;
         let pods = self.list(|input| Some((input.pod()?, input.flag()?)))?;
+
         let owners = pods.iter().filter(|(_, is_owner)| *is_owner).map(|(id, _)| *id).collect();
         let share = Share { among: pods.iter().map(|(id, _)| *id).collect(), parts, owners, epoch };
         (1..=share.among.len() as u64).contains(&parts).then_some(share)
@@ -324,10 +371,13 @@ impl Decoder<'_> {
     }
 
     fn reply(&mut self) -> Option<Reply> {
-        let (ask, key, row) = (self.number()?, self.key()?, self.row()?);
-        let loan = match self.flag()? {
-            true => Some(Loan { number: self.number()?, oldest: self.number()?, amount: self.number()? }),
-            false => None,
+        let ask = self.number()?;
+        let key = self.key()?;
+        let row = self.row()?;
+        let loan = if self.flag()? {
+            Some(Loan { number: self.number()?, oldest: self.number()?, amount: self.number()? })
+        } else {
+            None
         };
         Some(Reply { ask, key, row, loan, credit: self.number()?, in_flight: self.number()?, is_busy: self.flag()? })
     }

@@ -19,7 +19,8 @@ pub(super) struct Journal {
 
 impl Journal {
     pub(super) fn add(&mut self, row: (AccountKey, Writer), is_urgent: bool) {
-        if is_urgent { &mut self.urgent } else { &mut self.others }.insert(row);
+        let rows = if is_urgent { &mut self.urgent } else { &mut self.others };
+        rows.insert(row);
     }
 
     /// Puts all rows so far into the next batch.

@@ -174,7 +174,8 @@ impl Range {
 
     /// Returns the 16 ranges that make up this one, or nothing at the maximum depth.
     pub(super) fn parts(&self) -> impl Iterator<Item = Self> + use<> {
-        let (low, depth) = (self.bounds().0, self.depth + 1);
+        let (low, _) = self.bounds();
+        let depth = self.depth + 1;
         let digits = 0..if depth <= Self::MAX_DEPTH { 16 } else { 0 };
         digits.map(move |digit| Self { prefix: low | digit << (64 - 4 * u32::from(depth)), depth, after: None })
     }

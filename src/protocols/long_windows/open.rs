@@ -47,9 +47,15 @@ pub(super) struct Open {
     pub(super) unmatched: Temporary<u64>,
     /// When this pod stopped proposing new usage, and when it resumes. A proposal shrinks the other shares before it
     /// enlarges this one, so with proposals under way a borrower cannot collect all that is left.
-    pub(super) pause: Option<(Timestamp, Timestamp)>,
+    pub(super) pause: Option<Pause>,
     /// When this account is next due in the queue of timers.
     pub(super) timer: Option<Timestamp>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Pause {
+    since: Timestamp,
+    pub(super) until: Timestamp,
 }
 
 /// A value that counts until some time.
@@ -129,12 +135,13 @@ impl Open {
 
     /// Stops new proposals, because some pod is borrowing.
     pub(super) fn pause_proposals(&mut self, now: Timestamp) {
-        let since = self.pause.map_or(now, |(since, _)| since);
-        self.pause = Some((since, now.plus(PAUSE).min(since.plus(MAX_PAUSE))));
+        let since = self.pause.map_or(now, |pause| pause.since);
+        let until = now.plus(PAUSE).min(since.plus(MAX_PAUSE));
+        self.pause = Some(Pause { since, until });
     }
 
     pub(super) fn paused_until(&self, now: Timestamp) -> Option<Timestamp> {
-        self.pause.map(|(_, until)| until).filter(|until| now < *until)
+        self.pause.map(|pause| pause.until).filter(|until| now < *until)
     }
 
     /// Returns the next time at which something expires or must be retried.

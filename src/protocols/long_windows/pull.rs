@@ -53,14 +53,18 @@ impl Pull {
 
     /// Returns the range to request under `id`, if there is one.
     pub(super) fn next_range(&mut self, id: u64, now: Timestamp) -> Option<Range> {
-        self.waiting.pop().inspect(|range| _ = self.in_flight.insert(id, (*range, now)))
+        let range = self.waiting.pop()?;
+        self.in_flight.insert(id, (range, now));
+        Some(range)
     }
 
     /// Returns the ranges of requests that have had no reply for `timeout` to the list of those to request.
     pub(super) fn expire(&mut self, timeout: Duration, now: Timestamp) {
         self.in_flight.retain(|_, (range, sent)| {
             let is_overdue = now.since(*sent) >= timeout;
-            self.waiting.extend(is_overdue.then_some(*range));
+            if is_overdue {
+                self.waiting.push(*range);
+            }
             !is_overdue
         });
     }
@@ -83,12 +87,17 @@ pub(super) fn reply(table: &Table, id: u64, range: Range, hash: u64) -> Message 
     if is_first && table.hash(range) == hash {
         return Message::Page { id, next: Next::Nothing, records: Vec::new() };
     }
+
     let mut records: Vec<Record> = table.records(range).take(PAGE + 1).collect();
-    let next = match records.len() {
-        ..=PAGE => Next::Nothing,
-        _ if is_first && range.depth < if hash == 0 { PARALLEL_DEPTH } else { Range::MAX_DEPTH } => Next::Parts,
-        _ => Next::More,
+    let max_depth = if hash == 0 { PARALLEL_DEPTH } else { Range::MAX_DEPTH };
+    let next = if records.len() <= PAGE {
+        Next::Nothing
+    } else if is_first && range.depth < max_depth {
+        Next::Parts
+    } else {
+        Next::More
     };
+
     records.truncate(if next == Next::Parts { 0 } else { PAGE });
     Message::Page { id, next, records }
 }

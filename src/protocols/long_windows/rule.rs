@@ -61,7 +61,9 @@ impl Rows {
     /// Merges a copy of a row. Counters merge by maximum, and `unproposed` comes from the newer copy.
     pub(super) fn merge(&mut self, copy: Row) {
         let known = self.get(copy.writer);
-        let (charged, refunded) = (known.charged.max(copy.charged), known.refunded.max(copy.refunded));
+        let charged = known.charged.max(copy.charged);
+        let refunded = known.refunded.max(copy.refunded);
+
         let newest = [known, copy].into_iter().filter(|row| row.counters() == (charged, refunded));
         let unproposed = newest.map(|row| row.unproposed).min().unwrap_or(0);
         self.set(Row { writer: copy.writer, charged, refunded, unproposed });
@@ -156,11 +158,13 @@ impl Own {
         if cost > self.available(rows, place, limit) || self.left(rows, limit) < 0 {
             return false;
         }
+
         let from_share = cost.saturating_sub(self.credit);
         self.credit -= cost - from_share;
         if from_share > 0 {
             self.charge(rows, place.writer, from_share);
-            (self.unchecked, self.limit) = (0, self.limit.max(limit));
+            self.unchecked = 0;
+            self.limit = self.limit.max(limit);
         }
         true
     }
@@ -189,9 +193,13 @@ impl Own {
     /// Takes over a predecessor's pending usage, whose rows have been merged, and its bound on the confirmed usage.
     pub(super) fn inherit(&mut self, rows: &mut Rows, writer: Writer, pending: u64, bound: Option<u64>) {
         self.frozen = self.frozen.into_iter().chain(bound.map(i128::from)).min();
-        let (row, pending) = (rows.get(writer), pending.min(MAX_CHARGED));
+
+        let row = rows.get(writer);
+        let pending = pending.min(MAX_CHARGED);
         if pending > 0 && row.charged < MAX_CHARGED {
-            rows.0.iter_mut().filter(|row| row.writer != writer).for_each(|row| row.unproposed = 0);
+            for other in rows.0.iter_mut().filter(|other| other.writer != writer) {
+                other.unproposed = 0;
+            }
             // Pending usage must never grow by more than `charged`: objections and the log rely on that.
             rows.set(Row { charged: row.charged + pending, refunded: row.refunded.saturating_add(pending), ..row });
             self.inherited = self.inherited.saturating_add(pending);
@@ -200,13 +208,15 @@ impl Own {
 
     /// Proposes all pending usage. If that changes the row, acceptances of earlier proposals no longer count.
     pub(super) fn propose(&mut self, rows: &mut Rows, writer: Writer) {
-        (self.proposed, self.frozen) = (self.proposed.saturating_add(rows.get(writer).unproposed), None);
+        self.proposed = self.proposed.saturating_add(rows.get(writer).unproposed);
+        self.frozen = None;
         rows.count_fully(writer);
     }
 
     /// Records that every member has accepted the latest proposal.
     pub(super) fn confirm(&mut self, row: Row) {
-        (self.proposed, self.inherited) = (0, 0);
+        self.proposed = 0;
+        self.inherited = 0;
         self.unchecked = self.unchecked.min(row.unproposed);
     }
 
@@ -215,11 +225,14 @@ impl Own {
     /// Two pods that have spent their shares would object to each other forever. So a proposal can include the row
     /// with which this pod objected. That usage is `included`: it is confirmed whenever the proposal is.
     pub(super) fn accepts(&self, rows: &Rows, place: Place, included: Option<Row>) -> bool {
-        let (row, pending) = (rows.get(place.writer), self.pending(rows, place.writer));
+        let row = rows.get(place.writer);
+        let pending = self.pending(rows, place.writer);
+
         // Refunds since the objection may have been of that usage, so they all count against it.
         let included = included.map_or(0, |old| pending.saturating_sub(row.charged.saturating_sub(old.charged)));
         let exposed = pending.saturating_sub(self.unchecked).saturating_sub(included);
-        i128::from(exposed) <= place.share_of(i128::from(self.limit) - self.counted(rows) - i128::from(included))
+        let left = i128::from(self.limit) - self.counted(rows) - i128::from(included);
+        i128::from(exposed) <= place.share_of(left)
     }
 
     /// Returns an upper bound on the confirmed usage of the other pods, plus this pod's own confirmed usage.

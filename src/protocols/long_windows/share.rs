@@ -51,8 +51,10 @@ impl Share {
         if is_own && self.parts == 1 && equal.among.is_subset(&self.among) {
             return false;
         }
+
         let keeps_rank = is_own && self.among.is_subset(&equal.among);
-        (self.parts, self.owners) = (1, if keeps_rank { equal.owners.clone() } else { BTreeSet::new() });
+        self.parts = 1;
+        self.owners = if keeps_rank { equal.owners.clone() } else { BTreeSet::new() };
         if equal.among.len() > self.among.len() {
             self.among.clone_from(&equal.among);
         }

@@ -47,6 +47,7 @@ impl Stream {
     pub(super) fn trim(&mut self, acked: u64, is_proposal: impl Fn(u64) -> bool) {
         self.entries = self.entries.split_off(&(acked.min(self.copied) + 1));
         self.compacted_len = self.compacted_len.min(self.entries.len());
+
         if self.entries.len() >= COMPACT_FROM.max(2 * self.compacted_len) {
             let mut later = BTreeSet::new();
             let entries = std::mem::take(&mut self.entries).into_iter().rev();
@@ -59,12 +60,13 @@ impl Stream {
     /// Returns the span of the next message after position `from`.
     fn span_after(&self, from: u64) -> Span {
         let mut keys = BTreeSet::new();
-        let mut entries = self.entries.range(from + 1..).enumerate();
-        let beyond = entries.find(|(count, (_, key))| {
-            keys.insert(**key);
-            keys.len() > BATCH || *count >= BATCH * BATCH
-        });
-        Span { from, to: beyond.map_or(self.end, |(_, (position, _))| position - 1) }
+        for (count, (position, key)) in self.entries.range(from + 1..).enumerate() {
+            keys.insert(*key);
+            if keys.len() > BATCH || count >= BATCH * BATCH {
+                return Span { from, to: position - 1 };
+            }
+        }
+        Span { from, to: self.end }
     }
 }
 
@@ -87,23 +89,34 @@ impl Cursor {
     /// Returns the span of the next new message, if one is due and the window has room.
     pub(super) fn next(&mut self, stream: &Stream, now: Timestamp) -> Option<Span> {
         let sent = self.in_flight.back().map_or(self.acked, |(span, _)| span.to);
-        let span = (sent < self.goal && self.in_flight.len() < WINDOW).then(|| stream.span_after(sent))?;
+        if sent >= self.goal || self.in_flight.len() >= WINDOW {
+            return None;
+        }
+
+        let span = stream.span_after(sent);
         self.in_flight.push_back((span, Some(now)));
         Some(span)
     }
 
     /// Returns the spans that have had no acknowledgement for `timeout`, and records that they are sent again.
     pub(super) fn overdue(&mut self, timeout: Duration, now: Timestamp) -> Vec<Span> {
-        let overdue = self.in_flight.iter_mut().filter(|(_, sent)| sent.is_some_and(|at| now.since(at) >= timeout));
-        let resend = |(span, sent): &mut (Span, Option<Timestamp>)| {
-            *sent = Some(now);
-            *span
-        };
-        overdue.map(resend).collect()
+        let mut overdue = Vec::new();
+        for (span, sent) in &mut self.in_flight {
+            if sent.is_some_and(|at| now.since(at) >= timeout) {
+                *sent = Some(now);
+                overdue.push(*span);
+            }
+        }
+        overdue
     }
 
     pub(super) fn acknowledge(&mut self, span: Span) {
-        self.in_flight.iter_mut().filter(|(sent, _)| *sent == span).for_each(|(_, at)| *at = None);
+        for (sent_span, sent_at) in &mut self.in_flight {
+            if *sent_span == span {
+                *sent_at = None;
+            }
+        }
+
         while let Some((span, None)) = self.in_flight.front() {
             self.acked = span.to;
             self.in_flight.pop_front();

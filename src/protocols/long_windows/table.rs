@@ -69,7 +69,8 @@ impl Table {
     /// request of this pod depends on the change.
     pub(super) fn edit<R>(
         &mut self,
-        (key, writer): (AccountKey, Writer),
+        key: AccountKey,
+        writer: Writer,
         is_urgent: bool,
         change: impl FnOnce(&mut Rows) -> R,
     ) -> R {
@@ -81,11 +82,13 @@ impl Table {
         if after == before {
             return result;
         }
+
         if new != Rows::default() {
             self.accounts.insert(key, new);
             *self.counts.entry(key.period).or_default() += 1;
             self.expires = self.expires.into_iter().chain([key.period.expires()]).min();
         }
+
         self.rows += usize::from(before.charged == 0 && before.refunded == 0);
         self.writers.insert(writer);
         self.add_hash(&key, after.hash().wrapping_sub(before.hash()));
@@ -98,7 +101,9 @@ impl Table {
     /// Returns the rows of a range in order.
     pub(super) fn records(&self, range: Range) -> impl Iterator<Item = Record> {
         let (low, high) = range.bounds();
-        let first = range.after.iter().fold(AccountKey::first_at(low), |first, (key, _)| first.max(*key));
+        let lowest = AccountKey::first_at(low);
+        let first = range.after.map_or(lowest, |(key, _)| lowest.max(key));
+
         let accounts = self.accounts.range(first..).take_while(move |(key, _)| key.caller[0] <= high);
         let records = accounts.flat_map(|(key, rows)| rows.iter().map(|row| record(*key, row)));
         records.skip_while(move |record| range.after.is_some_and(|after| (record.key, record.writer) <= after))
@@ -109,6 +114,7 @@ impl Table {
         if range.depth > HASHED_DEPTH {
             return self.records(Range { after: None, ..range }).fold(0, |sum, row| sum.wrapping_add(row.hash()));
         }
+
         let (low, high) = range.bounds();
         let hashes = self.hashes.get((low >> SHIFT) as usize..=(high >> SHIFT) as usize).unwrap_or_default();
         hashes.iter().fold(0, |sum, hash| sum.wrapping_add(*hash))
@@ -119,13 +125,18 @@ impl Table {
         if self.expires.is_none_or(|expires| now < expires) {
             return Vec::new();
         }
+
         let mut keys = self.accounts.range(self.swept.unwrap_or(AccountKey::first_at(0))..).map(|(key, _)| *key);
         let expired: Vec<AccountKey> = keys.by_ref().take(max).filter(|key| key.period.expires() <= now).collect();
         self.swept = keys.next();
+
         for key in &expired {
             let rows = self.accounts.remove(key).unwrap_or_default();
-            rows.iter().for_each(|row| self.add_hash(key, record(*key, row).hash().wrapping_neg()));
+            for row in rows.iter() {
+                self.add_hash(key, record(*key, row).hash().wrapping_neg());
+            }
             self.rows -= rows.iter().count();
+
             self.counts.entry(key.period).and_modify(|count| *count -= 1);
             if self.count(&key.period) == 0 {
                 self.counts.remove(&key.period);

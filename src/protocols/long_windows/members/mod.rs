@@ -177,19 +177,22 @@ impl Members {
     pub(super) fn accepts_proposals_of(&self, id: PodId) -> bool {
         let status = self.peers.get(&id).and_then(|peer| peer.status);
         let is_offering = self.view.is_retired && self.share.is_some();
-        status.is_some_and(|it| !it.counts_you || (it.digest == self.own.digest && !is_offering))
+        status.is_some_and(|status| !status.counts_you || (status.digest == self.own.digest && !is_offering))
     }
 
     /// Returns this pod's place among the members for an account.
     pub(super) fn place(&self, key: &AccountKey) -> Place {
-        let (writer, share) = (self.own.writer, self.share.as_ref().filter(|_| self.own.is_active));
-        share.map_or(Place { writer, rank: None, parts: 0 }, |share| share.place(key, writer))
+        let writer = self.own.writer;
+        match &self.share {
+            Some(share) if self.own.is_active => share.place(key, writer),
+            _ => Place { writer, rank: None, parts: 0 },
+        }
     }
 
     /// Like [`Members::place`], but without a share while this pod may not spend it.
     pub(super) fn spending_place(&self, key: &AccountKey) -> Place {
         let place = self.place(key);
-        Place { rank: place.rank.filter(|_| !self.view.is_suspended), ..place }
+        if self.view.is_suspended { Place { rank: None, ..place } } else { place }
     }
 
     /// Returns the writer id for a change of this pod's row. An id that the peers have not confirmed is given up.
@@ -197,7 +200,8 @@ impl Members {
         if !self.own.is_active && !self.has_written {
             self.set_writer(self.fresh_writer);
         }
-        (self.is_writer_chosen, self.has_written) = (true, true);
+        self.is_writer_chosen = true;
+        self.has_written = true;
         self.own.writer
     }
 
@@ -205,6 +209,7 @@ impl Members {
     /// request.
     pub(super) fn apply(&mut self, view: View, position: u64, next_id: u64) {
         let missing = self.missing();
+
         for seen in &view.peers {
             let peer = self.peers.entry(seen.id).or_insert_with(|| Peer {
                 state: State::Staying,
@@ -221,16 +226,21 @@ impl Members {
             peer.is_reachable = seen.is_reachable;
             let state = if seen.is_leaving { State::Leaving } else { State::Staying };
             if peer.state != state && peer.state != State::Draining {
-                (peer.state, peer.pull) = (state, Pull::new(None));
+                peer.state = state;
+                peer.pull = Pull::new(None);
             }
         }
+
         self.peers.retain(|id, peer| {
             let is_listed = view.peers.binary_search_by_key(id, |seen| seen.id).is_ok();
             if !is_listed && peer.is_member() {
-                (peer.state, peer.is_reachable, peer.loans.first_ask) = (State::Dead, false, next_id);
+                peer.state = State::Dead;
+                peer.is_reachable = false;
+                peer.loans.first_ask = next_id;
             }
             is_listed || peer.is_member()
         });
+
         self.view = view;
         if self.missing() != missing && !self.missing().is_empty() {
             // A missing member may have crashed. Its last rows may be on only one peer, which could crash too.
@@ -248,6 +258,7 @@ impl Members {
             let claims = self.peers.iter().filter(|(id, _)| is_listed(id)).filter_map(|(_, peer)| peer.status);
             claims.map(|status| status.writer).chain([self.own.writer, NO_WRITER]).any(|other| other == *writer)
         };
+
         let running = self.peers.iter().filter(|(_, peer)| matches!(peer.state, State::Staying | State::Leaving));
         let possible = running.filter(|(id, _)| !is_listed(id)).flat_map(|(_, peer)| match peer.status {
             Some(status) => vec![status.writer],
@@ -276,7 +287,9 @@ impl Members {
         if peer.status.is_some_and(|known| (known.version, known.echo) > (status.version, status.echo)) {
             return false;
         }
-        let has_switched = peer.status.replace(status).is_some_and(|old| old.is_active && old.writer != status.writer);
+
+        let previous = peer.status.replace(status);
+        let has_switched = previous.is_some_and(|old| old.is_active && old.writer != status.writer);
         if has_switched {
             peer.pull = Pull::new(None); // It no longer sends its changes under the old id.
         }
@@ -290,6 +303,7 @@ impl Members {
             peer.state = State::Draining;
             rows.extend(std::mem::take(&mut peer.unproposed));
         }
+
         self.update_digest();
         if !self.view.has_unknown_pods && self.others().all(|peer| peer.state == State::Dead || self.is_pulled(peer)) {
             rows.extend(self.others().filter(|peer| peer.state == State::Dead).flat_map(|peer| &peer.unproposed));
@@ -309,7 +323,10 @@ impl Members {
     /// Gives up this pod's writer id and its share, so that it joins again.
     pub(super) fn drop_writer(&mut self) {
         self.fresh_writer = mix(self.fresh_writer).max(1);
-        (self.is_writer_chosen, self.has_written, self.share) = (false, false, None);
+        self.is_writer_chosen = false;
+        self.has_written = false;
+        self.share = None;
+
         self.update(Status { is_active: false, ..self.own });
         self.set_writer(self.fresh_writer);
     }
@@ -320,28 +337,33 @@ impl Members {
         if self.view.is_retired {
             self.review_offer();
         }
+
         let has_seen_lack = self.peers.values().any(|peer| peer.succession().lacks_members);
         let may_lack = self.succession().lacks_members || (self.share.is_none() && (claim.is_some() || has_seen_lack));
         self.update_succession(Succession { lacks_members: may_lack && !self.knows_all(), ..self.succession() });
+
         let is_active = self.own.is_active && !self.view.is_retired;
         let is_blocking =
             self.lacks_rows() || self.succession().lacks_members || (self.view.is_retired && self.share.is_some());
         self.update(Status { is_active, is_blocking, ..self.own });
+
         self.is_healthy = !is_blocking && self.all_agree();
-        let mut is_reduced = false;
-        if self.is_healthy && std::mem::replace(&mut self.agreed_version, self.view_version) != self.view_version {
-            self.decline_shares();
-            let equal = self.equal_share();
-            is_reduced = self.share.as_mut().is_none_or(|share| share.restrict(&equal));
+        if !self.is_healthy || self.agreed_version == self.view_version {
+            return false;
         }
-        is_reduced
+
+        self.agreed_version = self.view_version;
+        self.decline_shares();
+        let equal = self.equal_share();
+        self.share.as_mut().is_none_or(|share| share.restrict(&equal))
     }
 
     /// Takes an equal share when this pod may, and starts the pulls that are needed. `fits` says whether its pending
     /// usage fits its share. `writers` are the ids that have rows and may be reused.
     pub(super) fn advance(&mut self, fits: bool, claim: Option<&Share>, writers: impl Iterator<Item = Writer>) {
         if self.may_take_share() {
-            if !std::mem::replace(&mut self.is_writer_chosen, true) {
+            if !self.is_writer_chosen {
+                self.is_writer_chosen = true;
                 self.set_writer(self.free_writer(&writers.collect()));
             }
             // The peers must first confirm a new writer id.
@@ -352,10 +374,13 @@ impl Members {
                 self.update(Status { is_active: true, ..self.own });
             }
         }
+
         let epoch = self.share.as_ref().or(claim).map_or(0, |share| share.epoch);
         self.update_succession(Succession { epoch, ..self.succession() });
         self.update(Status { is_settled: fits && self.agreed_version == self.view_version, ..self.own });
-        let (view, digest) = (self.view_version, self.own.digest);
+
+        let view = self.view_version;
+        let digest = self.own.digest;
         let needs_rows = self.lacks_rows() || !self.own.is_active;
         let stale = self.peers.values_mut().filter(|peer| peer.state == State::Staying && peer.pull.view != Some(view));
         for peer in stale.filter(|peer| needs_rows && peer.agrees(view, digest)) {
@@ -366,12 +391,14 @@ impl Members {
     /// Returns the status messages that are due. With `resends`, that includes those that have had no reply.
     pub(super) fn take_statuses(&mut self, resends: bool) -> Vec<(PodId, Status)> {
         let own = self.own;
+
         let mut due = Vec::new();
         for (id, peer) in self.peers.iter_mut().filter(|(_, peer)| peer.state != State::Dead) {
             let wants_reply = peer.status.is_none_or(|status| status.echo < own.version);
             if std::mem::take(&mut peer.needs_status) || (resends && wants_reply && peer.is_reachable) {
                 let echo = peer.status.map_or(0, |status| status.version);
-                let (would_inherit, has_your_share) = (peer.may_hand_over, self.predecessors.contains(id));
+                let would_inherit = peer.may_hand_over;
+                let has_your_share = self.predecessors.contains(id);
                 let succession = own.succession.map(|own| Succession { would_inherit, has_your_share, ..own });
                 due.push((*id, Status { echo, wants_reply, counts_you: peer.is_member(), succession, ..own }));
             }
@@ -392,19 +419,22 @@ impl Members {
 
     /// Returns whether some pod's last rows may be only on other members.
     fn lacks_rows(&self) -> bool {
-        let has_heirs = self.others().map(Peer::succession).chain([self.succession()]).any(|it| it.predecessor != 0);
+        let mut successions = self.others().map(Peer::succession).chain([self.succession()]);
+        let has_heirs = successions.any(|succession| succession.predecessor != 0);
         self.others().any(|peer| peer.state == State::Dead || (has_heirs && !self.is_pulled(peer)))
     }
 
     /// Returns whether this pod counts every pod that has a share. Those count each other, so one that agrees proves it.
     fn knows_all(&self) -> bool {
         let proves = |peer: &Peer| peer.is_active() && !peer.succession().lacks_members;
-        self.view.is_complete || self.others().any(|it| proves(it) && it.agrees(self.view_version, self.own.digest))
+        self.view.is_complete
+            || self.others().any(|peer| proves(peer) && peer.agrees(self.view_version, self.own.digest))
     }
 
     fn may_take_share(&self) -> bool {
-        let is_informed = || self.own.is_active || (self.knows_all() && self.others().all(|it| self.is_pulled(it)));
-        self.is_healthy && self.others().all(|peer| peer.status.is_some_and(|it| it.is_settled)) && is_informed()
+        let is_settled = |peer: &Peer| peer.status.is_some_and(|status| status.is_settled);
+        let is_informed = || self.own.is_active || (self.knows_all() && self.others().all(|peer| self.is_pulled(peer)));
+        self.is_healthy && self.others().all(is_settled) && is_informed()
     }
 
     fn equal_share(&self) -> Share {
@@ -418,8 +448,10 @@ impl Members {
     fn free_writer(&self, writers: &BTreeSet<Writer>) -> Writer {
         let statuses = self.peers.iter().filter_map(|(id, peer)| Some((*id, peer.status?)));
         let taken: BTreeSet<Writer> = statuses.clone().map(|(_, status)| status.writer).chain([NO_WRITER]).collect();
+
         // Leave the first ids to the other new pods with lower ids, which are choosing at the same time.
-        let choosing = statuses.filter(|(id, it)| *id < self.me && !it.is_active && !writers.contains(&it.writer));
+        let choosing =
+            statuses.filter(|(id, status)| *id < self.me && !status.is_active && !writers.contains(&status.writer));
         writers.difference(&taken).nth(choosing.count()).copied().unwrap_or(self.fresh_writer)
     }
 
@@ -450,6 +482,8 @@ impl Members {
 
     fn announce(&mut self) {
         self.own.version += 1;
-        self.peers.values_mut().for_each(|peer| peer.needs_status |= peer.is_reachable);
+        for peer in self.peers.values_mut() {
+            peer.needs_status |= peer.is_reachable;
+        }
     }
 }

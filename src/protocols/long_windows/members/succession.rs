@@ -33,9 +33,13 @@ impl Members {
     /// Adds the share of a pod that is gone to this pod's own.
     pub(in crate::protocols::long_windows) fn inherit(&mut self, from: PodId, share: Share) {
         self.begin_write();
-        self.share = Some(self.share.take().into_iter().fold(share, Share::plus));
+        self.share = Some(match self.share.take() {
+            Some(own) => share.plus(own),
+            None => share,
+        });
         self.predecessors.insert(from);
         self.peers.entry(from).and_modify(|peer| peer.may_hand_over = false);
+
         self.update_succession(Succession { predecessor: fold(from), ..self.succession() });
         self.update(Status { is_active: true, is_settled: false, ..self.own });
         self.is_healthy = false;
@@ -45,8 +49,13 @@ impl Members {
 
     /// Gives up the right to inherit from the pods that are no longer members, or from all once this pod is retired.
     pub(in crate::protocols::long_windows) fn decline_shares(&mut self) {
-        let declined = self.peers.values_mut().filter(|peer| self.view.is_retired || !peer.is_member());
-        if declined.fold(false, |any, peer| any | std::mem::take(&mut peer.may_hand_over)) {
+        let mut has_declined = false;
+        for peer in self.peers.values_mut().filter(|peer| self.view.is_retired || !peer.is_member()) {
+            has_declined |= peer.may_hand_over;
+            peer.may_hand_over = false;
+        }
+
+        if has_declined {
             self.announce();
         }
     }
@@ -54,6 +63,7 @@ impl Members {
     /// Offers this retired pod's share to one peer at a time, and drops it once the peers have it in one way or another.
     pub(super) fn review_offer(&mut self) {
         self.decline_shares();
+
         for (id, peer) in &self.peers {
             let has_same_epoch = self.share.as_ref().is_some_and(|share| share.epoch == peer.succession().epoch);
             if peer.stays() {
@@ -62,6 +72,7 @@ impl Members {
                 self.survivors.remove(id); // It has retired without a new division.
             }
         }
+
         let Some(epoch) = self.share.as_ref().map(|share| share.epoch) else { return };
         let mut successor = self.succession().successor;
         let mut is_lost = epoch == 0 || self.view.is_declared_dead;
@@ -73,16 +84,20 @@ impl Members {
                 successor = 0;
             }
         }
-        let candidates = self.peers.iter().filter(|(_, peer)| peer.is_candidate && peer.stays());
-        // A pod without a share is this pod's replacement.
-        match candidates.min_by_key(|(id, peer)| (peer.is_active(), fold(**id ^ self.me))) {
-            _ if successor != 0 || is_lost => {}
-            Some((id, _)) if self.view.is_roster_acked => successor = fold(*id),
-            Some(_) => {}
-            None => is_lost = self.others().any(Peer::stays),
+
+        if successor == 0 && !is_lost {
+            let candidates = self.peers.iter().filter(|(_, peer)| peer.is_candidate && peer.stays());
+            // A pod without a share is this pod's replacement.
+            match candidates.min_by_key(|(id, peer)| (peer.is_active(), fold(**id ^ self.me))) {
+                Some((id, _)) if self.view.is_roster_acked => successor = fold(*id),
+                Some(_) => {}
+                None => is_lost = self.others().any(Peer::stays),
+            }
         }
+
         if is_lost {
-            (self.share, successor) = (None, 0);
+            self.share = None;
+            successor = 0;
         }
         self.update_succession(Succession { successor, ..self.succession() });
     }

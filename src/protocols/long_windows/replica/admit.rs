@@ -52,15 +52,18 @@ impl LongWindowState {
         if !self.has_room(&key) {
             return Outcome::Denied(Rejection::TooMany);
         }
+
         if self.spend(key, limit, cost) {
             self.service(key);
             return Outcome::Admitted;
         }
+
         let fits = i128::from(cost) <= self.left(&key, limit);
         let is_surveyed = self.open.get(&key).is_some_and(|open| open.survey.get(self.now).is_some());
         if !fits && (is_surveyed || self.members.peers.is_empty() || cost > limit) {
             return Outcome::Denied(Rejection::Exhausted);
         }
+
         let ticket = self.next_id();
         let purpose = if may_wait { Purpose::Reserve(ticket) } else { Purpose::Prefetch };
         let until = self.now.plus(self.max_wait());
@@ -68,9 +71,13 @@ impl LongWindowState {
         waiters.retain(|waiter| may_wait || waiter.purpose != Purpose::Prefetch);
         waiters.push(Waiter { purpose, limit, cost, until });
         self.service(key);
-        match may_wait {
-            true => Outcome::Queued(ticket),
-            false => Outcome::Denied(if fits { Rejection::Unavailable } else { Rejection::Exhausted }),
+
+        if may_wait {
+            Outcome::Queued(ticket)
+        } else if fits {
+            Outcome::Denied(Rejection::Unavailable)
+        } else {
+            Outcome::Denied(Rejection::Exhausted)
         }
     }
 
@@ -91,11 +98,12 @@ impl LongWindowState {
         if self.is_expired(&key) {
             return;
         }
+
         let unused = reserved - used;
         if self.members.is_healthy && i128::from(unused) > self.used(&key) {
             // An operator's reset may have refunded the reservation already, or this pod may lack a peer's latest row.
-            let waiter =
-                Waiter { purpose: Purpose::Settle, limit, cost: unused, until: self.now.plus(self.max_wait()) };
+            let until = self.now.plus(self.max_wait());
+            let waiter = Waiter { purpose: Purpose::Settle, limit, cost: unused, until };
             self.open.entry(key).or_default().waiters.push(waiter);
         } else {
             self.refund_unused(key, limit, unused);
@@ -108,11 +116,14 @@ impl LongWindowState {
         // In a partition, a refund that raised everybody's share would be partly lost to the other side.
         let keeps = !self.members.is_healthy && !self.members.view.is_retired;
         let passes_on = self.heir_of_credit().is_some();
+
         self.write(key, |rows, own, writer| {
-            let refund = match () {
-                () if passes_on => 0,
-                () if keeps => (own.pending(rows, writer) - own.inherited).min(unused),
-                () => unused,
+            let refund = if passes_on {
+                0
+            } else if keeps {
+                (own.pending(rows, writer) - own.inherited).min(unused)
+            } else {
+                unused
             };
             own.refund(rows, writer, refund);
             own.credit = own.credit.saturating_add(unused - refund);
@@ -151,7 +162,10 @@ impl LongWindowState {
     pub(crate) fn track(&mut self, key: AccountKey, reserved: u64, has_started: bool) {
         let in_flight = &mut self.open.entry(key).or_default().in_flight;
         *in_flight = if has_started { in_flight.saturating_add(reserved) } else { in_flight.saturating_sub(reserved) };
-        self.changed.extend((!self.is_expired(&key)).then_some(key));
+
+        if !self.is_expired(&key) {
+            self.changed.insert(key);
+        }
         self.service(key);
     }
 
@@ -159,16 +173,19 @@ impl LongWindowState {
         let place = self.members.spending_place(key);
         let (left, available) = self.read(key, |rows, own| (own.left(rows, limit), own.available(rows, place, limit)));
         let members = place.rank.map_or(1 + self.members.others().count() as u64, |(members, _)| members);
+
         let unreachable = self.read(key, |rows, own| {
             let share = own.divided(rows, limit) / members;
             let silent = self.members.others().filter(|peer| !peer.is_reachable);
             let spent = silent.map(|peer| peer.status.map_or(0, |status| rows.get(status.writer).unproposed));
             spent.map(|spent| share.saturating_sub(spent)).fold(0, u64::saturating_add)
         });
+
         let surveyed = self.open.get(key).and_then(|open| {
             Some(open.survey.get(self.clock.steady_at(now))?.in_flight.saturating_add(open.in_flight))
         });
         let in_flight = surveyed.unwrap_or_else(|| self.reserved(key).in_flight);
+
         let unreachable = unreachable.min(clamp(left) - available);
         Figures { used: clamp(i128::from(limit) - left), available, unreachable, in_flight }
     }
@@ -192,8 +209,10 @@ impl LongWindowState {
     pub(super) fn spend(&mut self, key: AccountKey, limit: u64, cost: u64) -> bool {
         let place = self.members.spending_place(&key);
         let (fits, credit) = self.read(&key, |rows, own| {
-            (cost <= own.available(rows, place, limit) && own.left(rows, limit) >= 0, own.credit)
+            let fits = cost <= own.available(rows, place, limit) && own.left(rows, limit) >= 0;
+            (fits, own.credit)
         });
+
         if fits && cost > credit {
             let pending = self.write(key, |rows, own, writer| {
                 own.spend(rows, place, limit, cost);
@@ -243,6 +262,7 @@ impl LongWindowState {
         if self.table.get(key).is_some() {
             return true;
         }
+
         if self.members.peers.is_empty() {
             self.sweep(SWEPT_PER_ACCOUNT);
         }

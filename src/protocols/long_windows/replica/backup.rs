@@ -17,11 +17,13 @@ impl LongWindowState {
     pub(crate) fn await_backup(&mut self, now: Timestamp) -> Option<Ticket> {
         self.advance(now);
         self.publish();
+
         let batch = self.table.journal.as_ref().map_or(0, |journal| journal.awaited_batch());
         let barrier = Barrier { ticket: self.next_id(), position: self.stream.end, batch, since: self.now };
         if self.is_copied(&barrier) && self.is_logged(&barrier) {
             return None;
         }
+
         self.barriers.push_back(barrier);
         self.hurry(Urgency::Backup);
         Some(barrier.ticket)
@@ -30,11 +32,9 @@ impl LongWindowState {
     /// Returns whether a peer's copy counts. A pod without a share may be unknown to the other members, which would
     /// then not pull from it, so it counts only if there is no better one.
     pub(super) fn is_backup(&self, id: PodId) -> bool {
-        let mut staying = self.members.others().filter(|peer| peer.stays());
-        self.members
-            .peers
-            .get(&id)
-            .is_some_and(|peer| peer.stays() && (peer.is_active() || !staying.any(Peer::is_active)))
+        let Some(peer) = self.members.peers.get(&id) else { return false };
+        let mut staying = self.members.others().filter(|other| other.stays());
+        peer.stays() && (peer.is_active() || !staying.any(Peer::is_active))
     }
 
     /// Returns the peer that is sent reservations at once: the one that is most up to date, and so not a failed one.
@@ -46,11 +46,15 @@ impl LongWindowState {
 
     pub(super) fn release_barriers(&mut self) {
         while let Some(barrier) = self.barriers.front().copied() {
-            let decision = match self.is_copied(&barrier) {
-                true if self.is_logged(&barrier) => Ok(()),
-                false if self.now.since(barrier.since) >= self.max_wait() => Err(Rejection::Unavailable),
-                _ => return,
+            let is_copied = self.is_copied(&barrier);
+            let decision = if is_copied && self.is_logged(&barrier) {
+                Ok(())
+            } else if !is_copied && self.now.since(barrier.since) >= self.max_wait() {
+                Err(Rejection::Unavailable)
+            } else {
+                return;
             };
+
             self.barriers.pop_front();
             self.decisions.push_back((barrier.ticket, decision));
         }
@@ -73,7 +77,9 @@ impl LongWindowState {
 
     /// Returns when to send a barrier's changes again. The delay doubles each time.
     fn resend_time(&self, barrier: &Barrier) -> Timestamp {
-        self.resent_at.max(barrier.since).plus(self.retry_delay().max(self.resent_at.since(barrier.since)))
+        let last_sent = self.resent_at.max(barrier.since);
+        let delay = self.retry_delay().max(self.resent_at.since(barrier.since));
+        last_sent.plus(delay)
     }
 
     fn is_copied(&self, barrier: &Barrier) -> bool {

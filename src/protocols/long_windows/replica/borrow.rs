@@ -46,8 +46,11 @@ impl LongWindowState {
         let Some(open) = self.open.get_mut(&key).filter(|open| open.round.is_some() || !open.waiters.is_empty()) else {
             return;
         };
-        let (mut waiters, mut round) = (std::mem::take(&mut open.waiters), open.round.take());
+
+        let mut waiters = std::mem::take(&mut open.waiters);
+        let mut round = open.round.take();
         waiters.retain(|waiter| !self.try_serve(key, *waiter));
+
         while !waiters.is_empty() {
             if let Some(round) = &mut round {
                 round.awaited.retain(|id| self.members.peers.get(id).is_some_and(|peer| peer.is_reachable));
@@ -64,8 +67,9 @@ impl LongWindowState {
             }
             round = Some(self.ask(key, &waiters, round));
         }
+
         let open = self.open.entry(key).or_default();
-        open.round = round.filter(|_| !waiters.is_empty());
+        open.round = if waiters.is_empty() { None } else { round };
         open.waiters = waiters;
     }
 
@@ -87,13 +91,13 @@ impl LongWindowState {
         true
     }
 
-    fn give_up(&mut self, key: AccountKey, waiter: Waiter, why: Rejection) {
+    fn give_up(&mut self, key: AccountKey, waiter: Waiter, rejection: Rejection) {
         match waiter.purpose {
-            Purpose::Reserve(ticket) => self.decisions.push_back((ticket, Err(why))),
+            Purpose::Reserve(ticket) => self.decisions.push_back((ticket, Err(rejection))),
             Purpose::Prefetch => {}
             Purpose::Refund => self.refund_unmatched(key, waiter),
             // Only the replies of all members prove that the usage is gone.
-            Purpose::Settle if why == Rejection::Exhausted && self.members.is_healthy => {
+            Purpose::Settle if rejection == Rejection::Exhausted && self.members.is_healthy => {
                 self.refund_unused(key, waiter.limit, waiter.cost.min(clamp(self.used(&key))));
             }
             Purpose::Settle => self.refund_unused(key, waiter.limit, waiter.cost),
@@ -105,6 +109,7 @@ impl LongWindowState {
         if !self.members.peers.is_empty() {
             self.open.entry(key).or_default().survey.set(round.totals, self.now);
         }
+
         let is_dry = round.want > 0 && !round.has_loan && self.is_held_back();
         waiters.retain(|waiter| {
             let fits = !waiter.is_refund() && i128::from(waiter.cost) <= self.left(&key, waiter.limit);
@@ -119,24 +124,35 @@ impl LongWindowState {
     fn want(&self, key: &AccountKey, waiters: &[Waiter]) -> u64 {
         let limit = largest_limit(waiters);
         let spent = i128::from(limit) - self.left(key, limit);
-        let needed = waiters.iter().filter(|waiter| !waiter.is_refund()).fold(0, |sum: u64, waiter| {
-            let more = sum.saturating_add(waiter.cost);
-            if spent + i128::from(more) <= waiter.limit.into() { more } else { sum }
-        });
+
+        let mut needed = 0_u64;
+        for waiter in waiters.iter().filter(|waiter| !waiter.is_refund()) {
+            let with_waiter = needed.saturating_add(waiter.cost);
+            if spent + i128::from(with_waiter) <= waiter.limit.into() {
+                needed = with_waiter;
+            }
+        }
+
         needed.saturating_sub(self.available(key, limit))
     }
 
     /// Starts a round. The first one asks only as many peers as should have enough together.
     fn ask(&mut self, key: AccountKey, waiters: &[Waiter], before: Option<Round>) -> Round {
-        let (id, limit, want) = (self.next_id(), largest_limit(waiters), self.want(&key, waiters));
+        let id = self.next_id();
+        let limit = largest_limit(waiters);
+        let want = self.want(&key, waiters);
+
+        // Peers that have a share are asked first.
         let reachable = self.members.peers.iter().filter(|(_, peer)| peer.is_reachable);
         let mut peers: Vec<_> = reachable.map(|(id, peer)| (!peer.is_active(), key.position_of(*id))).collect();
         peers.sort_unstable();
         let share = clamp(self.left(&key, limit)) / (1 + self.members.others().count() as u64);
         let enough = if before.is_none() && want > 0 { want.div_ceil(share.max(1)) } else { u64::MAX };
         let awaited: Vec<PodId> = peers.iter().zip(0..enough).map(|((_, (_, id)), _)| *id).collect();
+        let is_full = awaited.len() == peers.len();
         self.outbox.extend(awaited.iter().map(|to| (*to, Message::Ask { id, key, limit, want })));
-        if want > 0 && awaited.len() == peers.len() {
+
+        if want > 0 && is_full {
             // Confirmed loans shrink this pod's share too. Unless it takes that share now, a request for all that is
             // left would get only a fraction of what it lacks in each round.
             let available = self.available(&key, limit);
@@ -150,12 +166,13 @@ impl LongWindowState {
             // The loans will show in the lenders' rows before they arrive, so the figures no longer prove a shortage.
             open.survey = Temporary::default();
         }
+
         let backoff = match before {
             Some(before) if !before.has_loan && self.now >= before.retry_at => before.backoff * 2,
             Some(before) if !before.has_loan => before.backoff,
             _ => self.retry_delay(),
         };
-        let (is_full, retry_at) = (awaited.len() == peers.len(), self.now.plus(backoff));
+        let retry_at = self.now.plus(backoff);
         Round {
             id,
             want,
@@ -171,7 +188,7 @@ impl LongWindowState {
 
     /// Replies to a request for a loan. Of two pods that are both borrowing, the one that ranks first gets the quota,
     /// so that they do not each hold a part that is too small.
-    pub(super) fn lend(&mut self, to: PodId, ask: u64, key: AccountKey, (limit, want): (u64, u64)) {
+    pub(super) fn lend(&mut self, to: PodId, ask: u64, key: AccountKey, limit: u64, want: u64) {
         let Some(peer) = self.members.peers.get_mut(&to) else { return };
         // A leaving pod may have exited since it sent a late or replayed request, and would never return the loan. If
         // it is still running, it asks again.
@@ -179,11 +196,13 @@ impl LongWindowState {
         if want > 0 && !peer.is_staying() && !is_current {
             return;
         }
+
         let yields = key.position_of(to) < key.position_of(self.members.me);
         // A peer whose clock is ahead must not open a later window.
-        let is_current = key.period.start <= self.clock.wall.plus(2 * EPSILON) && !self.is_expired(&key);
-        let may_lend = is_current && (yields || !self.open.get(&key).is_some_and(Open::is_borrowing));
+        let is_open = key.period.start <= self.clock.wall.plus(2 * EPSILON) && !self.is_expired(&key);
+        let may_lend = is_open && (yields || !self.open.get(&key).is_some_and(Open::is_borrowing));
         let amount = if may_lend { want.min(self.available(&key, limit)) } else { 0 };
+
         let number = self.next_id();
         if amount > 0
             && self.spend(key, limit, amount)
@@ -191,10 +210,13 @@ impl LongWindowState {
         {
             peer.loans.lent.insert(number, Lent { ask, key, amount });
         }
-        if let Some(open) = self.open.get_mut(&key).filter(|_| want > 0) {
+
+        if want > 0
+            && let Some(open) = self.open.get_mut(&key)
+        {
             open.pause_proposals(self.now);
         }
-        self.send_reply(to, number, (ask, key));
+        self.send_reply(to, number, ask, key);
         self.service(key);
     }
 
@@ -203,20 +225,23 @@ impl LongWindowState {
         let reachable = self.members.peers.iter().filter(|(_, peer)| peer.is_reachable);
         let lent = reachable.flat_map(|(to, peer)| peer.loans.lent.iter().map(|(number, lent)| (*to, *number, *lent)));
         for (to, number, lent) in lent.collect::<Vec<_>>() {
-            self.send_reply(to, number, (lent.ask, lent.key));
+            self.send_reply(to, number, lent.ask, lent.key);
         }
     }
 
-    fn send_reply(&mut self, to: PodId, number: u64, (ask, key): (u64, AccountKey)) {
+    fn send_reply(&mut self, to: PodId, number: u64, ask: u64, key: AccountKey) {
         let loan = self.members.peers.get(&to).and_then(|peer| peer.loans.message(number));
         let open = self.open.get(&key);
         let is_joining = !self.members.is_active() && !self.members.view.is_retired && !self.members.is_held_back();
         let ranks_first = key.position_of(self.members.me) < key.position_of(to);
         let is_busy = is_joining || self.is_passing_share() || (ranks_first && open.is_some_and(Open::is_borrowing));
+
         let (credit, in_flight) = open.map_or((0, 0), |open| (open.own.credit, open.in_flight));
         let lent = self.members.peers.values().flat_map(|peer| &peer.loans.lent);
         let in_transit = lent.filter(|(other, lent)| lent.key == key && **other != number).map(|(_, lent)| lent.amount);
-        let (credit, row) = (in_transit.fold(credit, u64::saturating_add), self.table.row(&key, self.members.writer()));
+        let credit = in_transit.fold(credit, u64::saturating_add);
+
+        let row = self.table.row(&key, self.members.writer());
         self.outbox.push_back((to, Message::Reply(Reply { ask, key, row, loan, credit, in_flight, is_busy })));
     }
 
@@ -225,7 +250,10 @@ impl LongWindowState {
         self.merge_from_writer(from, key, row, loan.is_some());
         let Some(peer) = self.members.peers.get_mut(&from) else { return };
         let lent = loan.map_or(0, |loan| peer.loans.receive(ask, loan));
-        self.outbox.extend(loan.map(|loan| (from, Message::Received { number: loan.number })));
+        if let Some(loan) = loan {
+            self.outbox.push_back((from, Message::Received { number: loan.number }));
+        }
+
         if self.is_expired(&key) {
             return;
         }
@@ -238,13 +266,18 @@ impl LongWindowState {
             round.has_loan |= lent > 0;
             round.is_busy |= reply.is_busy;
         }
+
         self.service(key);
     }
 
     /// Returns the peer that gets this pod's credit, if it is leaving during a partition.
     pub(super) fn heir_of_credit(&self) -> Option<PodId> {
+        if !self.members.view.is_retired || !self.members.is_stalled() {
+            return None;
+        }
+
         let has_pulled = |id: &PodId| self.members.peers.get(id).is_some_and(|peer| peer.loans.latest_pull > 0);
-        (self.members.view.is_retired && self.members.is_stalled()).then(|| self.backup())?.filter(has_pulled)
+        self.backup().filter(has_pulled)
     }
 
     /// Refunds the credit that nothing waits for. In a partition it is kept, because a refund would be partly lost to
@@ -252,16 +285,20 @@ impl LongWindowState {
     pub(super) fn return_credit(&mut self, key: AccountKey) {
         let is_retired = self.members.view.is_retired;
         let Some(open) = self.open.get(&key).filter(|open| open.waiters.is_empty()) else { return };
-        let kept = open.kept.get(self.now).filter(|_| !is_retired).unwrap_or(0);
+        let kept = if is_retired { 0 } else { open.kept.get(self.now).unwrap_or(0) };
         let spare = open.own.credit.saturating_sub(kept);
-        if let Some(to) = self.heir_of_credit().filter(|_| spare > 0) {
+        if spare == 0 {
+            return;
+        }
+
+        if let Some(to) = self.heir_of_credit() {
             let number = self.next_id();
             let Some(loans) = self.members.peers.get_mut(&to).map(|peer| &mut peer.loans) else { return };
             let ask = loans.latest_pull;
             loans.lent.insert(number, Lent { ask, key, amount: spare });
             self.open.entry(key).or_default().own.credit -= spare;
-            self.send_reply(to, number, (ask, key));
-        } else if spare > 0 && (self.members.is_healthy || is_retired) {
+            self.send_reply(to, number, ask, key);
+        } else if self.members.is_healthy || is_retired {
             self.write(key, |rows, own, writer| {
                 own.credit -= spare;
                 own.refund(rows, writer, spare);

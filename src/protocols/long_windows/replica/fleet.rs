@@ -83,6 +83,7 @@ impl LongWindowState {
             let has_removed = !peer.is_staying() || peer.status.is_some_and(|status| !status.counts_you);
             has_removed && peer.cursor.acked >= self.stream.end && peer.loans.lent.is_empty()
         };
+
         let mut reachable = self.members.peers.values().filter(|peer| peer.is_reachable).peekable();
         let has_no_loans = || self.open.values().all(|open| open.own.credit == 0 && open.waiters.is_empty());
         let is_idle = self.changed.is_empty() && self.parked.is_empty() && !self.members.is_handing_over();
@@ -101,6 +102,7 @@ impl LongWindowState {
     pub(crate) fn set_view(&mut self, view: View, now: Timestamp) {
         self.advance(now);
         let has_changed = View { round_trip: view.round_trip, ..self.members.view.clone() } != view;
+
         if view.is_retired && !self.members.view.is_retired {
             // Return the credit that is kept for a retry.
             self.parked.extend(self.open.iter().filter(|(_, open)| open.own.credit > 0).map(|(key, _)| *key));
@@ -109,6 +111,7 @@ impl LongWindowState {
             self.stream.copied = self.stream.end;
             self.changed.clear();
         }
+
         // A dead pod may have written more than its peers know, and those rows can return from a partition or a log.
         // Merged by maximum with a successor's rows, its refunds would cancel the successor's usage.
         for writer in self.members.writers_of_dead(&view, self.table.writers()) {
@@ -117,18 +120,21 @@ impl LongWindowState {
         for writer in self.members.writers_of_departed(&view, self.table.writers()) {
             self.merge_record(Record { key: FLEET, writer, charged: 0, refunded: 1 });
         }
+
         self.members.apply(view, self.stream.copied, self.last_id + 1);
         self.review(has_changed);
     }
 
     pub(super) fn receive_status(&mut self, from: PodId, status: Status) {
         self.note_passed_on(status.succession.unwrap_or_default().predecessor);
+
         let has_share = |members: &Members| members.peers.get(&from).is_some_and(Peer::is_active);
         let had_share = has_share(&self.members);
         if self.members.receive(from, status) {
             let rows = self.members.peers.get_mut(&from).map(|peer| std::mem::take(&mut peer.unproposed));
             self.count_fully(rows.into_iter().flatten());
         }
+
         self.review(false);
         if !had_share && has_share(&self.members) {
             self.retry_loans();
@@ -136,7 +142,10 @@ impl LongWindowState {
     }
 
     pub(super) fn receive_page(&mut self, from: PodId, id: u64, next: Next, records: &[Record]) {
-        records.iter().for_each(|record| self.merge_record(*record));
+        for record in records {
+            self.merge_record(*record);
+        }
+
         let Some(peer) = self.members.peers.get_mut(&from) else { return };
         peer.pull.receive(id, next, records.last().map(|last| (last.key, last.writer)));
         if peer.pull.is_done() { self.review(false) } else { self.send_pulls() }
@@ -151,9 +160,14 @@ impl LongWindowState {
 
     /// Repeats the statuses and pull requests that have had no reply.
     pub(super) fn resend_to_members(&mut self) {
-        let (timeout, now) = (self.retry_delay(), self.now);
-        self.members.peers.values_mut().for_each(|peer| peer.pull.expire(timeout, now));
-        self.transfers.values_mut().for_each(|transfer| transfer.pull.expire(timeout, now));
+        let timeout = self.retry_delay();
+        for peer in self.members.peers.values_mut() {
+            peer.pull.expire(timeout, self.now);
+        }
+        for transfer in self.transfers.values_mut() {
+            transfer.pull.expire(timeout, self.now);
+        }
+
         self.announce_settled();
         self.send_statuses(true);
         self.send_pulls();
@@ -167,7 +181,9 @@ impl LongWindowState {
     /// Takes the next steps after anything about the members has changed.
     pub(super) fn review(&mut self, has_view_changed: bool) {
         let summary = |members: &Members| (members.is_active(), members.is_healthy, members.others().count());
-        let (before, version) = (summary(&self.members), self.members.view_version());
+        let before = summary(&self.members);
+        let version = self.members.view_version();
+
         let rows = self.members.remove_gone();
         self.count_fully(rows);
         if self.members.has_lost_writer() {
@@ -175,18 +191,26 @@ impl LongWindowState {
             self.members.drop_writer();
         }
         self.review_share();
+
         if version != self.members.view_version() {
             for key in std::mem::take(&mut self.proposals).into_values() {
                 self.withdraw(key);
                 self.parked.insert(key);
             }
         }
+
         self.send_statuses(false);
         self.send_pulls();
+
         if has_view_changed || before != summary(&self.members) || version != self.members.view_version() {
             self.resume_parked();
-            let waiting = self.timers.iter().filter(|(_, key)| self.open.get(key).is_some_and(|it| it.round.is_some()));
-            waiting.map(|(_, key)| *key).collect::<Vec<_>>().into_iter().for_each(|key| self.service(key));
+
+            let has_round = |key: &AccountKey| self.open.get(key).is_some_and(|open| open.round.is_some());
+            let waiting: Vec<AccountKey> = self.timers.iter().map(|(_, key)| *key).filter(has_round).collect();
+            for key in waiting {
+                self.service(key);
+            }
+
             if !self.barriers.is_empty() {
                 self.resend_updates();
                 self.release_barriers();
@@ -200,6 +224,7 @@ impl LongWindowState {
             self.members.share = None; // The pending usage of the deleted accounts cannot be passed on.
         }
         self.review_transfers();
+
         let was_healthy = self.members.is_healthy;
         if self.members.review(self.claim.as_ref().map(|claim| &claim.share)) {
             let writer = self.members.writer();
@@ -207,13 +232,20 @@ impl LongWindowState {
             self.unsettled = self.open.keys().filter(has_pending).copied().collect();
             self.parked.extend(&self.unsettled);
         }
+
         if self.members.is_healthy && !was_healthy {
-            self.open.values_mut().for_each(|open| open.own.frozen = None);
+            for open in self.open.values_mut() {
+                open.own.frozen = None;
+            }
         }
-        self.claim.take_if(|_| self.members.is_healthy && self.node.is_some());
+
+        if self.members.is_healthy && self.node.is_some() {
+            self.claim = None;
+        }
         if self.claim.is_none() {
             self.levels.clear();
         }
+
         let flags = self.table.get(&FLEET).into_iter().flat_map(Rows::iter);
         let reusable = flags.filter(|row| row.charged == 0).map(|row| row.writer);
         self.members.advance(self.unsettled.is_empty(), self.claim.as_ref().map(|claim| &claim.share), reusable);
@@ -228,7 +260,8 @@ impl LongWindowState {
             while room > 0
                 && let Some(request) = peer.pull.request(self.last_id + 1, &self.table, self.now)
             {
-                (self.last_id, room) = (self.last_id + 1, room - 1);
+                self.last_id += 1;
+                room -= 1;
                 self.outbox.push_back((*to, request));
             }
         }
@@ -237,7 +270,7 @@ impl LongWindowState {
     fn count_fully(&mut self, rows: impl IntoIterator<Item = (AccountKey, Writer)>) {
         for (key, writer) in rows {
             self.freeze_confirmed(key);
-            self.table.edit((key, writer), false, |rows| rows.count_fully(writer));
+            self.table.edit(key, writer, false, |rows| rows.count_fully(writer));
         }
     }
 

@@ -19,6 +19,14 @@ use crate::protocols::long_windows::share::Share;
 use crate::protocols::long_windows::view::Resume;
 use crate::quota::mix;
 
+/// One account of a share that this pod takes over.
+struct InheritedAccount {
+    key: AccountKey,
+    pending: u64,
+    /// An upper bound on the account's confirmed usage, if one is known.
+    max_confirmed: Option<u64>,
+}
+
 impl LongWindowState {
     /// Returns whether a share is on its way to or from this pod.
     pub(super) fn is_passing_share(&self) -> bool {
@@ -28,7 +36,7 @@ impl LongWindowState {
 
     /// Starts and completes the transfers that are due.
     pub(super) fn review_transfers(&mut self) {
-        let offers = self.members.peers.iter().filter(|(_, it)| it.state == State::Draining);
+        let offers = self.members.peers.iter().filter(|(_, peer)| peer.state == State::Draining);
         let mut sources: Vec<PodId> =
             offers.filter(|(_, peer)| self.members.is_offered_by(peer)).map(|(id, _)| *id).collect();
         if self.may_resume() {
@@ -39,8 +47,11 @@ impl LongWindowState {
                 None => {}
             }
         }
-        sources.retain(|_| self.members.is_stalled());
+        if !self.members.is_stalled() {
+            sources.clear();
+        }
         self.transfers.retain(|id, _| sources.contains(id));
+
         for id in sources {
             let new = || Transfer { pull: Pull::new(None), share: None, balances: BTreeMap::new() };
             let transfer = self.transfers.entry(id).or_insert_with(new);
@@ -57,7 +68,9 @@ impl LongWindowState {
     /// Replies with this pod's balances in a range. The first reply also has its share.
     pub(super) fn send_balances(&mut self, to: PodId, id: u64, range: Range) {
         let Some(share) = &self.members.share else { return };
-        let (writer, (low, high)) = (self.members.writer(), range.bounds());
+
+        let writer = self.members.writer();
+        let (low, high) = range.bounds();
         let after = range.after.map(|(key, _)| key);
         let keys = self.open.range(after.unwrap_or(AccountKey::first_at(low))..).map(|(key, _)| *key);
         let keys = keys.filter(|key| Some(*key) != after).take_while(|key| key.caller[0] <= high);
@@ -70,24 +83,40 @@ impl LongWindowState {
             })
         };
         let mut balances: Vec<Balance> = keys.take(PAGE + 1).map(balance).collect();
-        let next = match balances.len() {
-            ..=PAGE => Next::Nothing,
-            _ if range.depth == 0 => Next::Parts,
-            _ => Next::More,
+
+        let next = if balances.len() <= PAGE {
+            Next::Nothing
+        } else if range.depth == 0 {
+            Next::Parts
+        } else {
+            Next::More
         };
         balances.truncate(if next == Next::Parts { 0 } else { PAGE });
+
         let share = (range.depth == 0).then(|| share.clone());
         self.outbox.push_back((to, Message::Balances { id, next, share, balances }));
     }
 
-    pub(super) fn receive_balances(&mut self, from: PodId, page: (u64, Next), share: Option<Share>, all: &[Balance]) {
+    pub(super) fn receive_balances(
+        &mut self,
+        from: PodId,
+        id: u64,
+        next: Next,
+        share: Option<Share>,
+        balances: &[Balance],
+    ) {
         let Some(transfer) = self.transfers.get_mut(&from) else { return };
-        if transfer.pull.receive(page.0, page.1, all.last().map(|last| (last.key, last.row.writer))) {
-            transfer.share = transfer.share.take().or(share);
-            transfer.balances.extend(all.iter().map(|balance| (balance.key, *balance)));
-            all.iter().for_each(|balance| self.merge_from_writer(from, balance.key, balance.row, false));
-            self.review(false);
+        let is_awaited = transfer.pull.receive(id, next, balances.last().map(|last| (last.key, last.row.writer)));
+        if !is_awaited {
+            return;
         }
+
+        transfer.share = transfer.share.take().or(share);
+        transfer.balances.extend(balances.iter().map(|balance| (balance.key, *balance)));
+        for balance in balances {
+            self.merge_from_writer(from, balance.key, balance.row, false);
+        }
+        self.review(false);
     }
 
     /// Records that the share of the pod with this hash has a new holder, so that no copy of its log resumes it.
@@ -107,24 +136,35 @@ impl LongWindowState {
         {
             let bound = self.read(&key, |rows, own| own.max_confirmed(rows));
             self.open.entry(key).or_default().own.frozen = Some(bound);
-            self.parked.extend((!self.members.view.is_retired).then_some(key));
+            if !self.members.view.is_retired {
+                self.parked.insert(key);
+            }
         }
     }
 
     /// Returns whether the log has a share, and no reachable peer knows a reason not to take it.
     fn may_resume(&self) -> bool {
-        let (Some(claim), members) = (&self.claim, &self.members) else { return false };
+        let Some(claim) = &self.claim else { return false };
+        let members = &self.members;
+        if members.view.resume == Resume::Never || members.view.is_retired || !members.is_stalled() {
+            return false;
+        }
+
         let is_running = members.peers.get(&claim.holder).is_some_and(|peer| peer.state != State::Dead);
+        let is_passed_on = self.table.row(&FLEET, mix(!fold(claim.holder))).charged != 0;
         let allows = |peer: &Peer| members.is_pulled(peer) && [0, claim.share.epoch].contains(&peer.succession().epoch);
-        (members.view.resume != Resume::Never && !members.view.is_retired && members.is_stalled())
-            && (!is_running && self.table.row(&FLEET, mix(!fold(claim.holder))).charged == 0)
-            && members.others().filter(|peer| peer.is_reachable).all(allows)
+        !is_running && !is_passed_on && members.others().filter(|peer| peer.is_reachable).all(allows)
     }
 
     fn complete_transfer(&mut self, from: PodId) {
         let Some(Transfer { share: Some(share), balances, .. }) = self.transfers.remove(&from) else { return };
         if !self.members.peers.get(&from).is_some_and(Peer::is_staying) {
-            self.inherit(from, share, balances.into_values().map(|it| (it.key, it.pending, Some(it.max_confirmed))));
+            let accounts = balances.into_values().map(|Balance { key, pending, max_confirmed, .. }| InheritedAccount {
+                key,
+                pending,
+                max_confirmed: Some(max_confirmed),
+            });
+            self.inherit(from, share, accounts);
         } else if self.claim.as_ref().is_some_and(|claim| claim.share.epoch == share.epoch) {
             self.resume(balances);
         } else {
@@ -135,20 +175,32 @@ impl LongWindowState {
     /// Takes the share in the log. `witnessed` are the balances of the peer that has confirmed it.
     fn resume(&mut self, witnessed: BTreeMap<AccountKey, Balance>) {
         let Some(claim) = self.claim.take() else { return };
-        let pending = |(key, level)| (key, self.table.row(&key, claim.writer).charged.saturating_sub(level), None);
-        let pending: Vec<_> = std::mem::take(&mut self.levels).into_iter().map(pending).filter(|it| it.1 > 0).collect();
-        let bounds = witnessed.into_values().map(|it| (it.key, 0, Some(it.max_confirmed)));
-        self.inherit(claim.holder, claim.share, bounds.chain(pending));
+
+        let mut with_pending = Vec::new();
+        for (key, level) in std::mem::take(&mut self.levels) {
+            let pending = self.table.row(&key, claim.writer).charged.saturating_sub(level);
+            if pending > 0 {
+                with_pending.push(InheritedAccount { key, pending, max_confirmed: None });
+            }
+        }
+
+        let bounds = witnessed.into_values().map(|Balance { key, max_confirmed, .. }| InheritedAccount {
+            key,
+            pending: 0,
+            max_confirmed: Some(max_confirmed),
+        });
+        self.inherit(claim.holder, claim.share, bounds.chain(with_pending));
     }
 
     /// Adds a share to this pod's own. Each account comes with its pending usage and a bound on its confirmed usage.
-    fn inherit(&mut self, from: PodId, share: Share, accounts: impl Iterator<Item = (AccountKey, u64, Option<u64>)>) {
+    fn inherit(&mut self, from: PodId, share: Share, accounts: impl Iterator<Item = InheritedAccount>) {
         self.members.inherit(from, share);
         self.note_passed_on(fold(from));
-        for (key, pending, bound) in accounts {
+
+        for InheritedAccount { key, pending, max_confirmed } in accounts {
             if !self.is_expired(&key) && key != FLEET {
                 self.freeze_confirmed(key);
-                self.write(key, |rows, own, writer| own.inherit(rows, writer, pending, bound));
+                self.write(key, |rows, own, writer| own.inherit(rows, writer, pending, max_confirmed));
                 self.parked.insert(key);
             }
         }

@@ -79,7 +79,9 @@ impl LongWindowState {
 
     /// Records that a batch and all before it have been written, or cannot be.
     pub(crate) fn handle_logged(&mut self, batch: u64) {
-        self.table.journal.iter_mut().for_each(|journal| journal.set_written(batch));
+        if let Some(journal) = &mut self.table.journal {
+            journal.set_written(batch);
+        }
         self.release_barriers();
     }
 
@@ -94,11 +96,14 @@ impl LongWindowState {
     /// Has the share written if it has changed, together with all rows so far.
     pub(super) fn store_share(&mut self) {
         let (Some(node), Some(journal)) = (self.node, &mut self.table.journal) else { return };
-        let (holder, writer) = (self.members.me, self.members.writer());
+
+        let holder = self.members.me;
+        let writer = self.members.writer();
         let own =
             self.members.resumable_share().map(|share| StoredShare { holder, node, writer, share: share.clone() });
-        let stored = own.as_ref().or(self.claim.as_ref()).filter(|_| !self.members.is_survived());
+        let stored = if self.members.is_survived() { None } else { own.as_ref().or(self.claim.as_ref()) };
         let encoded = stored.map(StoredShare::encode).unwrap_or_default();
+
         if encoded != self.stored_share {
             self.stored_share = encoded;
             journal.add((FLEET, NO_WRITER), true);
@@ -108,13 +113,21 @@ impl LongWindowState {
 
     /// Returns a row's level as a record whose window ends at time zero, which earlier releases skip as expired.
     fn level(&self, row: &Record) -> Option<Record> {
-        self.node.filter(|_| self.table.journal.is_some())?;
-        let charged = match &self.claim {
-            Some(claim) if claim.writer == row.writer => *self.levels.get(&row.key)?,
-            _ if row.writer != self.members.writer() => return None,
-            _ => row.charged.saturating_sub(self.read(&row.key, |rows, own| own.pending(rows, row.writer))),
+        if self.node.is_none() || self.table.journal.is_none() {
+            return None;
+        }
+
+        let charged = if self.claim.as_ref().is_some_and(|claim| claim.writer == row.writer) {
+            *self.levels.get(&row.key)?
+        } else if row.writer == self.members.writer() {
+            row.charged.saturating_sub(self.read(&row.key, |rows, own| own.pending(rows, row.writer)))
+        } else {
+            return None;
         };
-        let (key, refunded) = (ending_at(row.key, Timestamp::ZERO), row.key.period.end.unix_ms());
+
+        // The window's real end is stored in place of the refunds, from where `restore` reads it.
+        let key = ending_at(row.key, Timestamp::ZERO);
+        let refunded = row.key.period.end.unix_ms();
         Some(Record { key, charged, refunded, ..*row })
     }
 }

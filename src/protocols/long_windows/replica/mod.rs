@@ -178,23 +178,26 @@ impl LongWindowState {
         if self.members.peers.get(&from).is_none_or(|peer| peer.state == State::Dead) {
             return;
         }
+
         match message {
             Message::Status(status) => self.receive_status(from, status),
             Message::Updates { span, updates } => self.receive_updates(from, span, updates),
             Message::Ack { span, is_backup, objections } => self.receive_ack(from, span, is_backup, objections),
-            Message::Ask { id, key, limit, want } => self.lend(from, id, key, (limit, want)),
+            Message::Ask { id, key, limit, want } => self.lend(from, id, key, limit, want),
             Message::Reply(reply) => self.receive_reply(from, reply),
             Message::Received { number } => {
-                _ = self.members.peers.get_mut(&from).map(|it| it.loans.lent.remove(&number))
+                if let Some(peer) = self.members.peers.get_mut(&from) {
+                    peer.loans.lent.remove(&number);
+                }
             }
             Message::Pull { id, range, hash } => {
-                self.members.peers.entry(from).and_modify(|it| it.loans.latest_pull = id.max(it.loans.latest_pull));
+                if let Some(peer) = self.members.peers.get_mut(&from) {
+                    peer.loans.latest_pull = id.max(peer.loans.latest_pull);
+                }
                 self.outbox.push_back((from, pull::reply(&self.table, id, range, hash)));
             }
             Message::Inherit { id, range } => self.send_balances(from, id, range),
-            Message::Balances { id, next, share, balances } => {
-                self.receive_balances(from, (id, next), share, &balances)
-            }
+            Message::Balances { id, next, share, balances } => self.receive_balances(from, id, next, share, &balances),
             Message::Page { id, next, records } => self.receive_page(from, id, next, &records),
         }
     }
@@ -207,6 +210,7 @@ impl LongWindowState {
         self.resend_updates();
         self.resend_loans();
         self.resend_to_members();
+
         let acked = self.members.peers.values().map(|peer| peer.cursor.acked).min().unwrap_or(u64::MAX);
         self.stream.trim(acked, |position| self.proposals.contains_key(&position));
         self.handle_timeout(now);
@@ -225,13 +229,9 @@ impl LongWindowState {
 
     /// Returns when [`LongWindowState::handle_timeout`] must next be called.
     pub(crate) fn poll_timeout(&self) -> Option<Timestamp> {
-        self.timers
-            .first()
-            .map(|(at, _)| *at)
-            .into_iter()
-            .chain(self.barrier_deadline())
-            .min()
-            .map(|at| self.clock.wall_at(at))
+        let first_timer = self.timers.first().map(|(at, _)| *at);
+        let earliest = first_timer.into_iter().chain(self.barrier_deadline()).min()?;
+        Some(self.clock.wall_at(earliest))
     }
 
     pub(crate) fn has_transmits(&self) -> bool {
@@ -302,7 +302,8 @@ impl LongWindowState {
         let view = self.members.view_version();
         let writer = self.members.begin_write();
         let own = &mut self.open.entry(key).or_default().own;
-        let result = self.table.edit((key, writer), true, |rows| change(rows, own, writer));
+        let result = self.table.edit(key, writer, true, |rows| change(rows, own, writer));
+
         if !self.members.peers.is_empty() {
             self.changed.insert(key); // A pod that joins later pulls the row.
         }
@@ -328,14 +329,17 @@ impl LongWindowState {
             self.swept_at = self.swept_at.max(key.period.expires());
             return;
         }
+
         if self.table.journal.is_some() && self.claim.as_ref().is_some_and(|claim| claim.writer == row.writer) {
             // What the previous process charged after its last write is pending.
             self.levels.entry(key).or_insert(self.table.row(&key, row.writer).charged);
         }
+
         if row.writer != self.members.writer() || !self.members.is_active() {
             self.freeze_confirmed(key);
-            return self.table.edit((key, row.writer), is_urgent, |rows| rows.merge(row));
+            return self.table.edit(key, row.writer, is_urgent, |rows| rows.merge(row));
         }
+
         // An earlier owner of this pod's writer id has written more than this pod knew when it took the id over.
         let known = self.table.row(&key, row.writer);
         if row.charged > known.charged || row.refunded > known.refunded {
@@ -353,6 +357,7 @@ impl LongWindowState {
         if !self.open.contains_key(&key) {
             return;
         }
+
         self.undo_excess_refunds(key);
         self.serve_waiters(key);
         self.return_credit(key);
@@ -361,33 +366,40 @@ impl LongWindowState {
             self.propose(key);
             self.confirm(key);
         }
-        let (now, writer) = (self.now, self.members.writer());
+
+        let now = self.now;
+        let writer = self.members.writer();
         let pending = self.read(&key, |rows, own| own.pending(rows, writer));
         if pending == 0 {
             self.confirm(key);
         }
+
         let has_more = pending > 0 && self.may_propose_more(&key);
         let Some(open) = self.open.get_mut(&key) else { return };
         // A pod without a share needs no confirmation, because its peers count all of its usage.
         let needs_proposal =
             (has_more || open.own.has_proposed()) && open.proposal.is_none() && !self.members.view.is_retired;
+        let is_frozen = open.own.frozen.is_some() && !self.members.view.is_retired;
         if self.members.is_healthy {
-            self.changed.extend(needs_proposal.then_some(key));
-        } else if needs_proposal || open.own.credit > 0 || (open.own.frozen.is_some() && !self.members.view.is_retired)
-        {
+            if needs_proposal {
+                self.changed.insert(key);
+            }
+        } else if needs_proposal || open.own.credit > 0 || is_frozen {
             self.parked.insert(key);
         }
+
         let deadline = open.next_deadline(now);
-        if let Some(at) = deadline.filter(|at| open.timer.is_none_or(|timer| *at < timer)) {
-            open.timer.replace(at).map(|old| self.timers.remove(&(old, key)));
+        if let Some(at) = deadline
+            && open.timer.is_none_or(|timer| at < timer)
+        {
+            if let Some(old) = open.timer.replace(at) {
+                self.timers.remove(&(old, key));
+            }
             self.timers.insert((at, key));
         }
-        if deadline.is_none()
-            && pending == 0
-            && open.own.credit == 0
-            && open.in_flight == 0
-            && open.own.frozen.is_none()
-        {
+
+        let holds_nothing = pending == 0 && open.own.credit == 0 && open.in_flight == 0 && open.own.frozen.is_none();
+        if deadline.is_none() && holds_nothing {
             self.close(key);
         }
     }
@@ -409,7 +421,9 @@ impl LongWindowState {
             self.changed.remove(&key);
             self.reserved.remove(&key);
             for peer in self.members.peers.values_mut() {
-                peer.status.map(|status| peer.unproposed.remove(&(key, status.writer)));
+                if let Some(status) = peer.status {
+                    peer.unproposed.remove(&(key, status.writer));
+                }
             }
         }
     }

@@ -4,7 +4,6 @@
 //! costs no messages of its own.
 
 use super::{ACCOUNTS_PER_TICK, LongWindowState, Urgency};
-use crate::protocols::long_windows::journal::Journal;
 use crate::protocols::long_windows::key::{AccountKey, PodId};
 use crate::protocols::long_windows::message::{Message, Span, Update};
 use crate::protocols::long_windows::open::Open;
@@ -23,6 +22,7 @@ impl LongWindowState {
         if !self.members.peers.values().any(|peer| peer.is_reachable) {
             return;
         }
+
         let writer = self.members.writer();
         for key in std::mem::take(&mut self.changed) {
             let position = self.stream.push(key);
@@ -36,7 +36,9 @@ impl LongWindowState {
                 self.parked.insert(key);
                 continue;
             }
-            (open.proposal, open.is_objected) = (Some(position), false);
+
+            open.proposal = Some(position);
+            open.is_objected = false;
             self.proposals.insert(position, key);
             if raises {
                 self.propose(key);
@@ -55,6 +57,7 @@ impl LongWindowState {
         if urgency == Urgency::Nobody {
             return;
         }
+
         self.publish();
         let reachable = self.members.peers.iter().filter(|(_, peer)| peer.is_reachable).map(|(id, _)| *id);
         let receivers = if urgency == Urgency::Backup { Vec::from_iter(self.backup()) } else { reachable.collect() };
@@ -66,12 +69,16 @@ impl LongWindowState {
 
     /// Sends all peers the latest changes, and again those that they have not acknowledged in time.
     pub(super) fn resend_updates(&mut self) {
-        let (timeout, now) = (self.retry_delay(), self.now);
+        let timeout = self.retry_delay();
+        let now = self.now;
         let reachable = self.members.peers.iter_mut().filter(|(_, peer)| peer.is_reachable);
         let overdue: Vec<_> = reachable.map(|(id, peer)| (*id, peer.cursor.overdue(timeout, now))).collect();
         for (to, spans) in overdue {
-            spans.into_iter().for_each(|span| self.send_span(to, span));
+            for span in spans {
+                self.send_span(to, span);
+            }
         }
+
         self.hurry(Urgency::Everybody);
         self.flush();
     }
@@ -85,11 +92,11 @@ impl LongWindowState {
 
     fn send_span(&mut self, to: PodId, span: Span) {
         let update = |key: AccountKey| {
-            let open = self.open.get(&key).filter(|open| open.proposal.is_some_and(|at| span.contains(at)));
+            let proposing = self.open.get(&key).filter(|open| open.proposal.is_some_and(|at| span.contains(at)));
             Update {
                 key,
                 row: self.table.row(&key, self.members.writer()),
-                proposal: open.map(|it| it.objections.clone()),
+                proposal: proposing.map(|open| open.objections.clone()),
                 in_flight: self.open.get(&key).map_or(0, |open| open.in_flight),
             }
         };
@@ -101,23 +108,30 @@ impl LongWindowState {
         let mut objections = Vec::new();
         let may_accept = self.members.accepts_proposals_of(from);
         let has_proposals = updates.iter().any(|update| update.proposal.is_some());
+
         for Update { key, row, proposal, in_flight } in updates {
             self.merge_from_writer(from, key, row, false);
             self.note_reserved(from, key, row, in_flight);
-            if let Some(included) = proposal {
-                objections.extend(self.objection(key, &included, may_accept).map(|row| (key, row)));
+            if let Some(included) = proposal
+                && let Some(own_row) = self.objection(key, &included, may_accept)
+            {
+                objections.push((key, own_row));
             }
             self.service(key);
         }
+
         if has_proposals && may_accept {
             // A share from elsewhere would not know of this usage, and one that is resumed from this log must.
             self.members.decline_shares();
             self.claim = None;
-            self.table.journal.iter_mut().for_each(Journal::hurry);
+            if let Some(journal) = &mut self.table.journal {
+                journal.hurry();
+            }
         } else if has_proposals {
             self.members.peers.entry(from).and_modify(|peer| peer.needs_status = true);
             self.send_statuses(false);
         }
+
         self.outbox.push_back((from, Message::Ack { span, is_backup: !self.members.view.is_retired, objections }));
     }
 
@@ -129,11 +143,15 @@ impl LongWindowState {
         if !peer.is_staying() || !is_current {
             row.unproposed = 0;
         }
+
         self.merge(key, row, is_urgent);
         let has_unproposed = self.table.row(&key, row.writer).unproposed > 0;
         if let Some(peer) = self.members.peers.get_mut(&from) {
-            let rows = &mut peer.unproposed;
-            _ = if has_unproposed { rows.insert((key, row.writer)) } else { rows.remove(&(key, row.writer)) };
+            if has_unproposed {
+                peer.unproposed.insert((key, row.writer));
+            } else {
+                peer.unproposed.remove(&(key, row.writer));
+            }
         }
     }
 
@@ -143,11 +161,13 @@ impl LongWindowState {
         for row in included.iter().filter(|row| row.writer != place.writer) {
             self.merge(key, Row { unproposed: 0, ..*row }, false);
         }
+
         let mine = included.iter().find(|row| row.writer == place.writer).copied();
         self.open.entry(key).and_modify(|open| open.own.frozen = None);
         if may_accept && self.read(&key, |rows, own| own.accepts(rows, place, mine)) {
             return None;
         }
+
         if self.table.row(&key, place.writer).unproposed > 0 {
             self.withdraw(key);
             self.propose(key);
@@ -163,7 +183,7 @@ impl LongWindowState {
             // An objection to an earlier proposal shows that the peer will also object to one that lacks its row.
             let applies = |open: &Open| {
                 open.proposal.is_some_and(|at| span.contains(at))
-                    || open.objections.iter().all(|it| it.writer != row.writer)
+                    || open.objections.iter().all(|objection| objection.writer != row.writer)
             };
             if let Some(open) = self.open.get_mut(&key).filter(|open| applies(open)) {
                 open.objections.retain(|old| old.writer != row.writer);
@@ -172,6 +192,7 @@ impl LongWindowState {
             }
             self.service(key);
         }
+
         let Some(peer) = self.members.peers.get_mut(&from) else { return };
         peer.cursor.acknowledge(span);
         let acked = peer.cursor.acked;
@@ -180,6 +201,7 @@ impl LongWindowState {
             self.release_barriers();
         }
         self.send_new(from);
+
         let accepted = self.members.others().map(|peer| peer.cursor.acked).min().unwrap_or(0);
         while let Some((_, &key)) = self.proposals.first_key_value().filter(|(position, _)| **position <= accepted) {
             let is_objected = self.open.get(&key).is_some_and(|open| open.is_objected);
@@ -193,6 +215,7 @@ impl LongWindowState {
                 self.hurry(Urgency::Everybody);
             }
         }
+
         self.announce_settled();
     }
 
@@ -201,19 +224,22 @@ impl LongWindowState {
         if !self.members.is_healthy && !self.members.view.is_retired {
             return;
         }
+
         let keys: Vec<AccountKey> = std::iter::from_fn(|| self.parked.pop_first()).take(ACCOUNTS_PER_TICK).collect();
         if !keys.is_empty() {
             self.hurry(Urgency::Everybody);
         }
-        keys.into_iter().for_each(|key| self.service(key));
+        for key in keys {
+            self.service(key);
+        }
     }
 
     /// Marks all pending usage of an account as proposed.
     pub(super) fn propose(&mut self, key: AccountKey) {
         let writer = self.members.writer();
         if let Some(open) = self.open.get_mut(&key) {
-            self.table.edit((key, writer), false, |rows| open.own.propose(rows, writer));
-            open.pause = open.pause.filter(|(_, until)| self.now < *until);
+            self.table.edit(key, writer, false, |rows| open.own.propose(rows, writer));
+            open.pause = open.pause.filter(|pause| self.now < pause.until);
         }
     }
 
@@ -222,7 +248,9 @@ impl LongWindowState {
         self.withdraw(key);
         self.unsettled.remove(&key);
         if let Some(open) = self.open.get_mut(&key) {
-            if let Some(journal) = self.table.journal.as_mut().filter(|_| open.own.has_proposed()) {
+            if open.own.has_proposed()
+                && let Some(journal) = &mut self.table.journal
+            {
                 journal.add((key, self.members.writer()), false); // Its level has changed.
             }
             open.own.confirm(self.table.row(&key, self.members.writer()));
