@@ -102,11 +102,10 @@ impl Debt {
     }
 
     fn owed(&self) -> Owed {
-        match self.is_lasting() {
-            true => {
-                Owed { lasting: self.amount, per_window: self.amount.min(self.slice().amount()), ..Owed::default() }
-            }
-            false => Owed { expiring: self.amount, until: self.until, ..Owed::default() },
+        if self.is_lasting() {
+            Owed { lasting: self.amount, per_window: self.amount.min(self.slice().amount()), ..Owed::default() }
+        } else {
+            Owed { expiring: self.amount, until: self.until, ..Owed::default() }
         }
     }
 }
@@ -128,15 +127,25 @@ impl Account {
         self.own.retain(|debt| now < debt.until);
         self.reports.retain(|report| now < report.expires);
         self.reset.take_if(|reset| now.since(reset.at) >= RESET_LIFETIME);
+
         let owed = self.owed_here(now);
         if owed.total() > 0 {
             self.report_until = now.plus(REPORT_LIFETIME);
         }
+
         if owed != self.sent || now >= self.repeat_at {
-            (self.sent, self.repeat_at) = (owed, now.plus(REPEAT));
-            out.extend(self.reset.filter(|reset| reset.is_own).map(|reset| DebtMessage::Reset(key, reset.at)));
-            out.extend((now < self.report_until).then_some(DebtMessage::Report(key, owed)));
+            self.sent = owed;
+            self.repeat_at = now.plus(REPEAT);
+            if let Some(reset) = self.reset
+                && reset.is_own
+            {
+                out.push(DebtMessage::Reset(key, reset.at));
+            }
+            if now < self.report_until {
+                out.push(DebtMessage::Report(key, owed));
+            }
         }
+
         now < self.report_until.max(self.suspended_until) || self.reset.is_some() || !self.reports.is_empty()
     }
 }
@@ -163,7 +172,11 @@ impl Debts {
     }
 
     pub(crate) fn suspended_until(&self, caller: CallerId) -> Timestamp {
-        self.accounts.range(DebtKey::all_of(caller)).map(|(_, it)| it.suspended_until).max().unwrap_or_default()
+        self.accounts
+            .range(DebtKey::all_of(caller))
+            .map(|(_, account)| account.suspended_until)
+            .max()
+            .unwrap_or_default()
     }
 
     /// Records a debt that is forgotten at `until`. Returns whether it is the first with this quota and end.
@@ -180,6 +193,7 @@ impl Debts {
             debt.amount = debt.amount.saturating_add(amount);
             return false;
         }
+
         own.push(Debt { quota, amount, since: now, until, paid: 0, window_end: now });
         true
     }
@@ -188,9 +202,12 @@ impl Debts {
     pub(crate) fn repay(&mut self, caller: CallerId, quota: Quota, max: u64, at: Timestamp) -> u64 {
         let Some(Account { own, .. }) = self.accounts.get_mut(&DebtKey::new(caller, quota)) else { return 0 };
         let Some(debt) = own.iter_mut().find(|debt| debt.quota == quota && debt.due(at) > 0) else { return 0 };
+
         let paid = debt.due(at).min(max);
         debt.amount -= paid;
-        (debt.paid, debt.window_end) = (debt.paid(at) + paid, debt.slice().window_at(at).end());
+        debt.paid = debt.paid(at) + paid;
+        debt.window_end = debt.slice().window_at(at).end();
+
         own.retain(|debt| debt.amount > 0);
         paid
     }
@@ -219,6 +236,7 @@ impl Debts {
         if self.accounts.len() >= MAX_ACCOUNTS && !self.accounts.contains_key(&key) {
             return;
         }
+
         let account = self.accounts.entry(key).or_default();
         match message {
             DebtMessage::Report(_, owed) => {
@@ -235,11 +253,14 @@ impl Debts {
 
     /// Runs a round if one is due, and returns its messages for all peers.
     pub(crate) fn poll(&mut self, now: Timestamp) -> Vec<DebtMessage> {
-        let (mut messages, mut unused) = (Vec::new(), Vec::new());
         if now < self.next_round {
-            return messages;
+            return Vec::new();
         }
+
         self.next_round = now.plus(ROUND);
+
+        let mut messages = Vec::new();
+        let mut unused = Vec::new();
         let first = self.cursor.take().map_or(Bound::Unbounded, Bound::Included);
         for (visited, (key, account)) in self.accounts.range_mut((first, Bound::Unbounded)).enumerate() {
             if visited >= ROUND_ACCOUNTS || messages.len() >= ROUND_MESSAGES {
@@ -250,6 +271,7 @@ impl Debts {
                 unused.push(*key);
             }
         }
+
         for key in unused {
             self.accounts.remove(&key);
         }

@@ -13,17 +13,22 @@ use crate::quota::Timestamp;
 /// # Panics
 /// If one of these properties does not hold.
 pub fn slots_message(mut bytes: &[u8]) {
-    let (key, limit) = (Key { limit: 1, caller: 0 }, Limit { slots: 2, is_enforced: true });
+    let key = Key { limit: 1, caller: 0 };
+    let limit = Limit { slots: 2, is_enforced: true };
     let peers = vec![Holder { id: 2, has_share: true, is_retired: false, is_reachable: true }];
     let view = View { peers, is_discovered: true, has_share: true, ..View::default() };
-    let (mut replica, mut now) = (Semaphores::new(1), Timestamp::from_unix_ms(1_800_000_000_000));
+
+    let mut replica = Semaphores::new(1);
+    let mut now = Timestamp::from_unix_ms(1_800_000_000_000);
     replica.configure(&[(key, limit)].into(), now);
     replica.set_view(&view, now);
+
     while let Some((length, rest)) = bytes.split_first() {
         let encoded;
         (encoded, bytes) = rest.split_at(rest.len().min(usize::from(*length)));
         let Some(message) = Message::decode(encoded) else { continue };
         assert_eq!(Message::decode(&message.encode()).as_ref(), Some(&message));
+
         replica.handle_message(2, &message, now);
         replica.acquire(key, limit, Some(Duration::from_secs(1)), now);
         now = now.plus(Duration::from_millis(900));

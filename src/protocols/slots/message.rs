@@ -92,10 +92,13 @@ impl Message {
     /// Returns `None` if the bytes are malformed.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let mut input = Reader(bytes);
-        let (received, first, mut changes) = (input.u64()?, input.u64()?, Vec::new());
+        let received = input.u64()?;
+        let first = input.u64()?;
+
+        let mut changes = Vec::new();
         while let Some([length]) = input.take() {
-            let change;
-            (change, input.0) = input.0.split_at_checked(length.into())?;
+            let (change, rest) = input.0.split_at_checked(length.into())?;
+            input = Reader(rest);
             changes.push(Reader(change).change()?);
         }
         Some(Self { received, first, changes })
@@ -109,6 +112,7 @@ impl Change {
             out.extend(long.iter().flat_map(|number| number.to_le_bytes()));
             out.extend(short.iter().flat_map(|number| number.to_le_bytes()));
         };
+
         match *self {
             Self::Reset => put(0, &[], &[]),
             Self::Wait { key, ticket, entry } => {

@@ -180,7 +180,8 @@ impl Peers {
         let mut taken = Taken::default();
         let share = LazyCell::new(|| self.share(limit));
         for peer in self.all.values() {
-            let holding = peer.holdings.get(&key).filter(|_| peer.state.is_remembered()).copied().unwrap_or_default();
+            let reported = if peer.state.is_remembered() { peer.holdings.get(&key) } else { None };
+            let holding = reported.copied().unwrap_or_default();
             taken.held += u64::from(holding.held);
             if peer.state.is_silent() {
                 let unused = if peer.has_share { u64::from(share.saturating_sub(holding.held)) } else { 0 };
@@ -191,6 +192,7 @@ impl Peers {
                 taken.spares += u64::from(holding.held.saturating_sub(holding.running));
             }
         }
+
         if self.fails_over && key.caller != 0 && taken.held == taken.silent && !self.has_unreachable() {
             taken.held = taken.held.min(limit.saturating_sub(1).into());
             taken.silent = taken.held;
@@ -201,10 +203,12 @@ impl Peers {
 
     /// Returns how many slots this replica may hold.
     pub(super) fn max_held(&self, limit: u32) -> u32 {
-        match self.has_silent() && !self.leads() {
-            false => limit,
-            true if self.has_share => self.share(limit),
-            true => 0,
+        if !self.has_silent() || self.leads() {
+            limit
+        } else if self.has_share {
+            self.share(limit)
+        } else {
+            0
         }
     }
 
@@ -240,7 +244,13 @@ impl Peers {
 
     /// Returns whether this replica and its live peers agree, and are a majority. A tie goes to the lowest id.
     fn leads(&self) -> bool {
-        let (all, live) = self.members().fold((0, 0), |(all, live), (_, is_live)| (all + 1, live + u32::from(is_live)));
+        let mut all = 0;
+        let mut live = 0;
+        for (_, is_live) in self.members() {
+            all += 1;
+            live += u32::from(is_live);
+        }
+
         let has_lowest = || self.members().min().is_none_or(|(_, is_live)| is_live);
         (2 * live > all || (2 * live == all && has_lowest())) && self.agree()
     }

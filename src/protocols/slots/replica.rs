@@ -116,14 +116,20 @@ impl Semaphores {
     /// Sets the limits of the deployments. Requests that wait get the new limit, and start if it is not enforced.
     pub(crate) fn configure(&mut self, limits: &BTreeMap<Key, Limit>, now: Timestamp) {
         self.advance(now);
-        self.semaphores.values_mut().for_each(|semaphore| semaphore.keeps_share = false);
+
+        for semaphore in self.semaphores.values_mut() {
+            semaphore.keeps_share = false;
+        }
         for (key, limit) in limits {
             let semaphore = self.semaphores.entry(*key).or_default();
-            (semaphore.limit, semaphore.keeps_share) = (limit.slots, limit.is_enforced);
+            semaphore.limit = limit.slots;
+            semaphore.keeps_share = limit.is_enforced;
         }
+
         for id in self.requests_where(|request| limits.get(&request.key).is_some_and(|limit| !limit.is_enforced)) {
             self.decide(id, Ok(()));
         }
+
         self.refill_at = self.now;
         self.serve_all();
     }
@@ -135,8 +141,10 @@ impl Semaphores {
         if self.is_leaving && limit.is_enforced {
             return Outcome::Decided(Err(Rejection::Unavailable));
         }
+
         self.semaphores.entry(key).or_default().limit = limit.slots;
         self.serve(key);
+
         let semaphore = self.semaphores.entry(key).or_default();
         semaphore.limit = limit.slots;
         if semaphore.own.running < semaphore.own.held || !limit.is_enforced {
@@ -144,6 +152,7 @@ impl Semaphores {
             semaphore.own.held = semaphore.own.held.max(semaphore.own.running);
             return Outcome::Decided(Ok(()));
         }
+
         if semaphore.waiting >= MAX_WAITING {
             return Outcome::Decided(Err(Rejection::QueueFull));
         }
@@ -153,6 +162,7 @@ impl Semaphores {
             self.request_spares(key, 1);
             return Outcome::Decided(Err(rejection));
         }
+
         semaphore.waiting += 1;
         let id = self.add_request(key, wait.unwrap_or_default());
         if self.is_ready {
@@ -162,6 +172,7 @@ impl Semaphores {
         if wait.is_none() {
             self.decide(id, Err(self.shortage(key)));
         }
+
         self.take_decision(id).map_or(Outcome::Queued(id), Outcome::Decided)
     }
 
@@ -216,11 +227,14 @@ impl Semaphores {
             figures.running += running;
             figures.waiting += u64::from(semaphore.waiting);
             figures.fleet_waiting += semaphore.queued_requests().max(semaphore.waiting as usize) as u64;
+
             let Taken { held, spares, silent, .. } = self.peers.taken(*key, semaphore.limit);
-            figures.unreachable += silent.max((semaphore.limit - self.peers.max_held(semaphore.limit)).into());
+            let max_held = self.peers.max_held(semaphore.limit);
+            figures.unreachable += silent.max((semaphore.limit - max_held).into());
             let free = u64::from(semaphore.limit).saturating_sub(held - spares);
-            figures.uncovered += running.saturating_sub(free.min(self.peers.max_held(semaphore.limit).into()));
+            figures.uncovered += running.saturating_sub(free.min(max_held.into()));
         }
+
         let peers = self.peers.all.values().filter(|peer| peer.state.is_remembered());
         let holdings = peers.flat_map(|peer| peer.holdings.range(keys.clone()));
         figures.fleet_running = figures.running + holdings.map(|(_, holding)| u64::from(holding.running)).sum::<u64>();
@@ -248,8 +262,11 @@ impl Semaphores {
     }
 
     fn add_request(&mut self, key: Key, wait: Duration) -> RequestId {
-        let (id, deadline, is_expired) = (self.next_request, self.now.plus(wait.max(REPLY_WAIT)), wait.is_zero());
+        let deadline = self.now.plus(wait.max(REPLY_WAIT));
+        let is_expired = wait.is_zero();
         let due = if is_expired { deadline } else { self.now.plus(wait) };
+
+        let id = self.next_request;
         self.next_request += 1;
         self.requests.insert(id, Request { key, ticket: None, due, deadline, is_expired });
         self.timers.insert((due, id));
@@ -260,20 +277,28 @@ impl Semaphores {
     pub(super) fn take_ticket(&mut self, id: RequestId, count: u32, is_spare: bool) {
         let ticket = self.next_ticket();
         let Some(request) = self.requests.get_mut(&id).filter(|request| request.ticket.is_none()) else { return };
-        let (key, semaphore) = (request.key, self.semaphores.entry(request.key).or_default());
+
+        let key = request.key;
+        let semaphore = self.semaphores.entry(key).or_default();
         let entry = Entry { count, limit: semaphore.limit, is_spare };
         request.ticket = Some(ticket);
         semaphore.enqueue(ticket, self.peers.me, entry);
-        semaphore.expired.extend(request.is_expired.then_some((ticket, ticket)));
+        if request.is_expired {
+            semaphore.expired.insert(ticket, ticket);
+        }
         if is_spare {
             semaphore.spare_ticket = Some(ticket);
         }
+
         self.tickets.insert(ticket, id);
         self.broadcast(Change::Wait { key, ticket, entry }, true);
     }
 
     pub(super) fn request_spares(&mut self, key: Key, count: u32) {
-        let is_idle = self.semaphores.get(&key).is_some_and(|it| it.spare_ticket.is_none() && it.waiting == 0);
+        let is_idle = self
+            .semaphores
+            .get(&key)
+            .is_some_and(|semaphore| semaphore.spare_ticket.is_none() && semaphore.waiting == 0);
         if is_idle && count > 0 && self.is_ready && !self.is_leaving {
             let id = self.add_request(key, Duration::ZERO);
             self.take_ticket(id, count, true);
@@ -286,12 +311,17 @@ impl Semaphores {
             self.timers.remove(&(due, id));
             let Some(request) = self.requests.get_mut(&id) else { continue };
             let key = request.key;
+
             if request.deadline <= self.now {
                 self.decide(id, Err(self.rejection(key)));
             } else {
-                (request.due, request.is_expired) = (request.deadline, true);
+                request.due = request.deadline;
+                request.is_expired = true;
                 self.timers.insert((request.due, id));
-                self.semaphores.entry(key).or_default().expired.extend(request.ticket.zip(request.ticket));
+                let semaphore = self.semaphores.entry(key).or_default();
+                if let Some(ticket) = request.ticket {
+                    semaphore.expired.insert(ticket, ticket);
+                }
             }
             self.serve(key);
         }
@@ -304,10 +334,13 @@ impl Semaphores {
             let running = held - spares - silent;
             running + u64::from(semaphore.own.running) >= semaphore.limit.into() || semaphore.free(running).is_none()
         });
-        match is_full {
-            true => Rejection::Full,
-            false if self.peers.has_silent() => Rejection::Unreachable,
-            false => Rejection::Unavailable,
+
+        if is_full {
+            Rejection::Full
+        } else if self.peers.has_silent() {
+            Rejection::Unreachable
+        } else {
+            Rejection::Unavailable
         }
     }
 
@@ -327,29 +360,35 @@ impl Semaphores {
     /// for spares.
     fn remove_request(&mut self, id: RequestId, starts: bool) -> Option<(Key, bool)> {
         let Request { key, ticket, due, .. } = self.requests.remove(&id)?;
-        let (ticket, semaphore) = (ticket.unwrap_or(0), self.semaphores.get_mut(&key)?);
+        let ticket = ticket.unwrap_or(0);
+        let semaphore = self.semaphores.get_mut(&key)?;
+
         self.timers.remove(&(due, id));
         self.tickets.remove(&ticket);
         semaphore.expired.remove(&ticket);
         let (count, is_spare) =
-            semaphore.dequeue(ticket, self.peers.me).map_or((1, false), |it| (it.count, it.is_spare));
+            semaphore.dequeue(ticket, self.peers.me).map_or((1, false), |entry| (entry.count, entry.is_spare));
+
         if is_spare {
             semaphore.spare_ticket = None;
         } else {
             semaphore.waiting -= 1;
         }
+
         // Peers recognize a start by the rise in held slots, so an unpublished release must not cancel it out.
         let released = Some(semaphore.own).filter(|own| starts && own.held < semaphore.published.held);
         if starts {
             semaphore.own.held += count;
             semaphore.own.running += u32::from(!is_spare);
         }
+
         // No peer waits for the news that a ticket has started, because it counted those slots already.
         let is_urgent = semaphore.own.held < semaphore.published.held + count && semaphore.is_awaited();
         if let Some(holding) = released {
             self.broadcast(Change::Update { key, ticket: 0, holding }, false);
         }
         self.publish(key, ticket, is_urgent);
+
         Some((key, is_spare))
     }
 
@@ -369,6 +408,7 @@ impl Semaphores {
                 self.release_spares(key, taken);
             }
         }
+
         let Some(semaphore) = self.semaphores.get(&key) else { return };
         if semaphore.own != semaphore.published && semaphore.is_awaited() {
             let is_urgent = semaphore.own.held < semaphore.published.held;
@@ -383,12 +423,14 @@ impl Semaphores {
         let Some(semaphore) = self.semaphores.get_mut(&key) else { return };
         let is_short = semaphore.free(taken.held).is_none() || !self.is_ready || self.is_leaving;
         let running = semaphore.own.running;
+
         if semaphore.own.held > running {
             let share = if semaphore.keeps_share { self.peers.idle_share(key, semaphore.limit) } else { 0 };
             let wanted = share.max(running + u32::from(self.now < semaphore.extra_spare_until));
             let allowed = if is_short { 0 } else { self.peers.max_held(semaphore.limit).max(taken.allows_one.into()) };
             semaphore.own.held = semaphore.own.held.min(wanted).min(allowed).max(running);
         }
+
         let in_the_way =
             semaphore.spare_ticket.filter(|ticket| is_short && !semaphore.is_newest(*ticket, self.peers.me));
         if let Some(id) = in_the_way.and_then(|ticket| self.tickets.get(&ticket)) {
@@ -399,31 +441,46 @@ impl Semaphores {
     /// Starts the tickets that fit and that all live peers have seen, and rejects the expired ones that certainly do
     /// not fit. Returns whether it decided any.
     fn decide_tickets(&mut self, key: Key, taken: Taken) -> bool {
-        let Some(semaphore) = self.semaphores.get(&key).filter(|it| it.waiting > 0 || it.spare_ticket.is_some()) else {
+        let Some(semaphore) = self.semaphores.get(&key) else { return false };
+        if semaphore.waiting == 0 && semaphore.spare_ticket.is_none() {
             return false;
-        };
-        let (me, seen, may_start) = (self.peers.me, self.peers.seen(), self.peers.may_start(self.now));
+        }
+
+        let me = self.peers.me;
+        let seen = self.peers.seen();
+        let may_start = self.peers.may_start(self.now);
         let may_start_one = taken.allows_one && semaphore.fitting(taken.held).next().is_some_and(|(_, id)| id == me);
-        let mut room =
-            self.peers.max_held(semaphore.limit).max(may_start_one.into()).saturating_sub(semaphore.own.held);
-        let (mut decided, mut last_fitting) = (Vec::new(), 0_u64);
+        let max_held = self.peers.max_held(semaphore.limit).max(may_start_one.into());
+
+        let mut room = max_held.saturating_sub(semaphore.own.held);
+        let mut decided = Vec::new();
+        let mut last_fitting = 0_u64;
         for (ticket, _) in semaphore.fitting(taken.held).filter(|(_, id)| *id == me) {
             let left = semaphore.entry(ticket, me).and_then(|entry| room.checked_sub(entry.count));
             if left.is_none() && self.peers.is_outvoted() {
                 break;
             }
             last_fitting = ticket;
-            if let Some(left) = left.filter(|_| ticket <= seen && may_start) {
+            if ticket <= seen
+                && may_start
+                && let Some(left) = left
+            {
                 room = left;
                 decided.push((ticket, Ok(())));
             }
         }
+
         // Reject one at a time, because the removal of a ticket for spares can make room for the next one.
         let may_return = taken.doubtful > 0 && semaphore.free(taken.held - taken.doubtful).is_some();
         let is_certain = taken.spares == 0 && !semaphore.has_spare_tickets_of_peers() && !may_return;
-        let unfit = semaphore.expired.range(last_fitting.saturating_add(1)..).next();
-        let unfit = unfit.filter(|(_, awaited)| **awaited <= seen && is_certain);
-        decided.extend(unfit.map(|(ticket, _)| (*ticket, Err(self.shortage(key)))));
+        let first_unfit = semaphore.expired.range(last_fitting.saturating_add(1)..).next();
+        if is_certain
+            && let Some((ticket, awaited)) = first_unfit
+            && *awaited <= seen
+        {
+            decided.push((*ticket, Err(self.shortage(key))));
+        }
+
         for (ticket, decision) in &decided {
             if let Some(id) = self.tickets.get(ticket) {
                 self.decide(*id, *decision);

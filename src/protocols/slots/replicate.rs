@@ -19,7 +19,9 @@ impl Semaphores {
     /// Makes a standalone replica part of a fleet. Its running requests keep their slots.
     pub(crate) fn attach(&mut self, me: Id) {
         self.end_waiting();
-        (self.peers.me, self.is_ready, self.discovered_at) = (me, false, None);
+        self.peers.me = me;
+        self.is_ready = false;
+        self.discovered_at = None;
     }
 
     /// Returns whether this replica can start requests.
@@ -39,12 +41,15 @@ impl Semaphores {
     /// Updates the members and their reachability. Call it at every tick, and before any other method after a pause.
     pub(crate) fn set_view(&mut self, view: &View, now: Timestamp) {
         let now = self.advance(now);
-        let (digest, had_share) = (self.peers.digest(), self.peers.has_share);
-        (self.peers.has_share, self.round_trip) = (view.has_share, view.round_trip);
+        let digest = self.peers.digest();
+        let mut has_changed = self.peers.has_share != view.has_share || self.peers.fails_over != view.fails_over;
+
+        self.peers.has_share = view.has_share;
+        self.peers.fails_over = view.fails_over;
         self.peers.is_retired = view.is_retired;
+        self.round_trip = view.round_trip;
         self.discovered_at = self.discovered_at.or(view.is_discovered.then_some(now));
-        let mut has_changed = had_share != view.has_share;
-        has_changed |= std::mem::replace(&mut self.peers.fails_over, view.fails_over) != view.fails_over;
+
         let mut missing: BTreeSet<Id> = self.peers.all.keys().copied().collect();
         for member in &view.peers {
             missing.remove(&member.id);
@@ -52,16 +57,20 @@ impl Semaphores {
             peer.is_retired = member.is_retired;
             has_changed |= self.update_peer(member.id, member.has_share, member.is_reachable, view.interval);
         }
+
         for id in missing {
             has_changed |= self.update_peer(id, false, false, view.interval);
             if self.peers.all.get(&id).is_some_and(|peer| !peer.state.is_remembered()) {
                 self.peers.all.remove(&id);
             }
         }
-        if view.is_leaving && !std::mem::replace(&mut self.is_leaving, true) {
+
+        if view.is_leaving && !self.is_leaving {
+            self.is_leaving = true;
             self.end_waiting();
             has_changed = true;
         }
+
         if has_changed {
             self.announce_view(digest);
             self.serve_all();
@@ -72,13 +81,17 @@ impl Semaphores {
 
     /// Applies a peer's message. The peer must be in the view.
     pub(crate) fn handle_message(&mut self, from: Id, message: &Message, now: Timestamp) {
-        let (now, seen_before) = (self.advance(now), self.peers.seen());
+        let now = self.advance(now);
+        let seen_before = self.peers.seen();
         let Some(peer) = self.peers.all.get_mut(&from) else { return };
-        let (changes, latest) = (peer.stream.receive(message, now), peer.latest);
-        let (mut keys, mut affects_all) = (BTreeSet::new(), !peer.is_complete && !changes.is_empty());
+        let changes = peer.stream.receive(message, now);
+        let latest_before = peer.latest;
+
+        let mut keys = BTreeSet::new();
+        let mut affects_all = !peer.is_complete && !changes.is_empty();
         for change in changes {
             if let Change::Update { key, ticket, holding } = change
-                && self.peers.all.get(&from).and_then(|it| it.holdings.get(key)).map_or(0, |it| it.held) < holding.held
+                && self.reported_held(from, *key) < holding.held
             {
                 self.recheck(*key, 0..=*ticket);
             }
@@ -93,6 +106,7 @@ impl Semaphores {
                 _ => affects_all = true,
             }
         }
+
         let seen = self.peers.seen();
         while let Some(recheck) = self.rechecks.first_entry().filter(|recheck| *recheck.key() <= seen) {
             keys.insert(recheck.remove());
@@ -103,10 +117,16 @@ impl Semaphores {
             let tickets = self.tickets.range(seen_before.saturating_add(1)..);
             let newly_seen = tickets.take_while(|(ticket, _)| **ticket <= seen);
             keys.extend(newly_seen.filter_map(|(_, id)| Some(self.requests.get(id)?.key)));
-            keys.into_iter().for_each(|key| self.serve(key));
+            for key in keys {
+                self.serve(key);
+            }
         }
+
         // After `serve`, so that the peer learns which spares this replica has released before it decides.
-        if let Some(peer) = self.peers.all.get_mut(&from).filter(|it| it.state == State::Live && it.latest > latest) {
+        if let Some(peer) = self.peers.all.get_mut(&from)
+            && peer.state == State::Live
+            && peer.latest > latest_before
+        {
             peer.stream.push(Change::Seen(peer.latest));
             peer.stream.flush();
         }
@@ -119,19 +139,28 @@ impl Semaphores {
         self.serve_all();
         self.publish_changed();
         self.refill_spares();
+
         let stuck = self.peers.all.iter().filter(|(_, peer)| peer.stream.stuck_for(self.now) >= REMEMBERED_FOR);
         for id in stuck.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.send_snapshot(id);
         }
-        self.peers.live_streams().for_each(|stream| stream.flush());
+
+        for stream in self.peers.live_streams() {
+            stream.flush();
+        }
     }
 
     /// Expires requests, and repeats changes that have not been acknowledged.
     pub(crate) fn handle_timeout(&mut self, now: Timestamp) {
-        let (now, timeout) = (self.advance(now), self.resend_after());
+        let now = self.advance(now);
+        let timeout = self.resend_after();
         self.expire();
-        let overdue = self.peers.live_streams().filter(|stream| stream.resend_at(timeout).is_some_and(|at| at <= now));
-        overdue.for_each(|stream| stream.resend());
+
+        for stream in self.peers.live_streams() {
+            if stream.resend_at(timeout).is_some_and(|at| at <= now) {
+                stream.resend();
+            }
+        }
     }
 
     /// Returns when [`Semaphores::handle_timeout`] must be called next.
@@ -186,28 +215,40 @@ impl Semaphores {
         MIN_RESEND_AFTER.max(2 * self.round_trip)
     }
 
+    /// Returns the slots that a peer last reported to hold in a semaphore.
+    fn reported_held(&self, id: Id, key: Key) -> u32 {
+        self.peers.all.get(&id).and_then(|peer| peer.holdings.get(&key)).map_or(0, |holding| holding.held)
+    }
+
     /// Returns whether the peer's state or its right to a share has changed.
     fn update_peer(&mut self, id: Id, has_share: bool, is_reachable: bool, interval: Duration) -> bool {
         let Some(peer) = self.peers.all.get_mut(&id) else { return false };
         // Check the silence so far first. After a pause of this process, the peer may have forgotten this replica.
         // The time between two ticks is no pause.
         let silent_until = if is_reachable { self.now.minus(interval) } else { self.now };
-        let states = [peer.next_state(false, silent_until), peer.next_state(is_reachable, self.now)];
-        if states[0].is_silent() && peer.has_share && !has_share {
+        let after_silence = peer.next_state(false, silent_until);
+        let current = peer.next_state(is_reachable, self.now);
+        let has_changed = peer.has_share != has_share || after_silence != peer.state || current != peer.state;
+
+        if after_silence.is_silent() && peer.has_share && !has_share {
             self.peers.replaced_until = self.now.plus(REMEMBERED_FOR);
         }
-        let has_changed = std::mem::replace(&mut peer.has_share, has_share) != has_share || states != [peer.state; 2];
+        peer.has_share = has_share;
         if is_reachable {
             peer.reached_at = self.now;
         }
-        states.into_iter().for_each(|state| self.set_state(id, state));
+
+        self.set_state(id, after_silence);
+        self.set_state(id, current);
         has_changed
     }
 
     pub(super) fn set_state(&mut self, id: Id, state: State) {
         let Some(peer) = self.peers.all.get_mut(&id).filter(|peer| peer.state != state) else { return };
-        let was_remembered = std::mem::replace(&mut peer.state, state).is_remembered();
+        let was_remembered = peer.state.is_remembered();
+        peer.state = state;
         peer.stream.restart(0);
+
         if was_remembered != state.is_remembered() {
             for (ticket, (key, entry)) in &peer.tickets {
                 let semaphore = self.semaphores.entry(*key).or_default();
@@ -218,6 +259,7 @@ impl Semaphores {
                 }
             }
         }
+
         if state == State::Live {
             self.send_snapshot(id);
         }
@@ -226,19 +268,28 @@ impl Semaphores {
     /// Restarts the stream to a live peer with this replica's whole state.
     fn send_snapshot(&mut self, id: Id) {
         self.publish_changed();
-        let (snapshot, digest, me) = (self.next_ticket(), self.peers.digest(), self.peers.me);
+        let snapshot = self.next_ticket();
+        let digest = self.peers.digest();
+        let me = self.peers.me;
         let Some(peer) = self.peers.all.get_mut(&id) else { return };
+
         let holdings = self.semaphores.iter().filter(|(_, semaphore)| semaphore.own.held > 0);
-        let holdings = holdings.map(|(key, it)| Change::Update { key: *key, ticket: 0, holding: it.own });
+        let holdings = holdings.map(|(key, semaphore)| Change::Update { key: *key, ticket: 0, holding: semaphore.own });
         let tickets = self.tickets.iter().filter_map(|(ticket, id)| {
             let key = self.requests.get(id)?.key;
             Some(Change::Wait { key, ticket: *ticket, entry: self.semaphores.get(&key)?.entry(*ticket, me)? })
         });
         let end = [Change::View(digest), Change::Seen(peer.latest), Change::Synced(snapshot)];
         let changes = [Change::Reset].into_iter().chain(holdings).chain(tickets).chain(end);
+
         // Starting at a ticket keeps the sequence numbers growing, even if the peer has been removed in between.
         peer.stream.restart(snapshot);
-        changes.chain(self.is_closed.then_some(Change::Close)).for_each(|change| peer.stream.push(change));
+        for change in changes {
+            peer.stream.push(change);
+        }
+        if self.is_closed {
+            peer.stream.push(Change::Close);
+        }
         peer.stream.flush();
         peer.snapshot = snapshot;
     }
@@ -257,14 +308,18 @@ impl Semaphores {
         let mut dequeue = |ticket: Ticket, key: Key| {
             self.semaphores.get_mut(&key).and_then(|semaphore| semaphore.dequeue(ticket, from));
         };
+
         match change {
             Change::Reset => {
-                std::mem::take(&mut peer.tickets).into_iter().for_each(|(ticket, (key, _))| dequeue(ticket, key));
+                for (ticket, (key, _)) in std::mem::take(&mut peer.tickets) {
+                    dequeue(ticket, key);
+                }
                 peer.holdings.clear();
                 peer.is_complete = false;
-                if std::mem::replace(&mut peer.has_reset, true) {
+                if peer.has_reset {
                     self.peers.returned_until = self.now.plus(REMEMBERED_FOR);
                 }
+                peer.has_reset = true;
             }
             Change::Wait { key, ticket, entry } => {
                 if let Some((key, _)) = peer.tickets.insert(ticket, (key, entry)) {
@@ -285,7 +340,10 @@ impl Semaphores {
                     peer.holdings.insert(key, holding);
                 }
             }
-            Change::Synced(ticket) => (peer.is_complete, peer.latest) = (true, peer.latest.max(ticket)),
+            Change::Synced(ticket) => {
+                peer.is_complete = true;
+                peer.latest = peer.latest.max(ticket);
+            }
             Change::Seen(ticket) => peer.seen = peer.seen.max(ticket),
             Change::View(digest) => peer.digest = digest,
             Change::Close => {
@@ -295,23 +353,32 @@ impl Semaphores {
             }
             Change::Unknown => {}
         }
+
         self.latest = self.latest.max(peer.latest);
     }
 
     /// Asks the peers again before it rejects any of these tickets, which a peer's request has overtaken. Its client
     /// may have just finished a request on a replica that has replied already, and would be counted twice.
     fn recheck(&mut self, key: Key, tickets: RangeInclusive<Ticket>) {
-        if self.semaphores.get(&key).is_some_and(|it| it.expired.range(tickets.clone()).next().is_some()) {
-            let recheck = self.next_ticket();
-            let overtaken = self.semaphores.entry(key).or_default().expired.range_mut(tickets);
-            overtaken.for_each(|(_, awaited)| *awaited = recheck);
-            self.rechecks.insert(recheck, key);
-            self.broadcast(Change::Synced(recheck), true);
+        let Some(semaphore) = self.semaphores.get(&key) else { return };
+        if semaphore.expired.range(tickets.clone()).next().is_none() {
+            return;
         }
+
+        let recheck = self.next_ticket();
+        for (_, awaited) in self.semaphores.entry(key).or_default().expired.range_mut(tickets) {
+            *awaited = recheck;
+        }
+        self.rechecks.insert(recheck, key);
+        self.broadcast(Change::Synced(recheck), true);
     }
 
     fn check_readiness(&mut self) {
-        let Some(since) = self.discovered_at.filter(|_| !self.is_ready) else { return };
+        if self.is_ready {
+            return;
+        }
+        let Some(since) = self.discovered_at else { return };
+
         if self.peers.are_all_known() || self.now.since(since) >= REMEMBERED_FOR {
             self.is_ready = true;
             for id in self.requests_where(|_| true) {
@@ -328,11 +395,15 @@ impl Semaphores {
         if self.now < self.refill_at || self.peers.live().next().is_none() {
             return;
         }
+
         self.refill_at = self.now.plus(REFILL_EVERY);
-        let lacking = self.semaphores.iter().filter(|(_, semaphore)| semaphore.keeps_share).filter_map(|(key, it)| {
-            let share = self.peers.idle_share(*key, it.limit).min(self.peers.max_held(it.limit));
-            let free = it.free(self.peers.taken(*key, it.limit).held)?;
-            Some((*key, free.min(share.saturating_sub(it.own.held).into()) as u32))
+
+        let keeping = self.semaphores.iter().filter(|(_, semaphore)| semaphore.keeps_share);
+        let lacking = keeping.filter_map(|(key, semaphore)| {
+            let share = self.peers.idle_share(*key, semaphore.limit).min(self.peers.max_held(semaphore.limit));
+            let free = semaphore.free(self.peers.taken(*key, semaphore.limit).held)?;
+            let missing = share.saturating_sub(semaphore.own.held);
+            Some((*key, free.min(missing.into()) as u32))
         });
         for (key, count) in lacking.collect::<Vec<_>>() {
             self.request_spares(key, count);

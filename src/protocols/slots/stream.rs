@@ -23,11 +23,18 @@ pub(super) struct Stream {
     sent: usize,
     /// The number of unacknowledged changes that should be sent now.
     due: usize,
-    /// When the oldest unacknowledged change was last sent, and when it was first sent.
-    sent_at: Option<(Timestamp, Timestamp)>,
+    /// When the oldest unacknowledged change was sent.
+    sent_at: Option<SendTimes>,
     /// The sequence number of the next change from the peer.
     received: u64,
     owes_ack: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+#[cfg_attr(test, derive(Hash))]
+struct SendTimes {
+    last: Timestamp,
+    first: Timestamp,
 }
 
 impl Stream {
@@ -52,7 +59,7 @@ impl Stream {
 
     /// Returns for how long the peer has acknowledged nothing, although it was sent changes.
     pub(super) fn stuck_for(&self, now: Timestamp) -> Duration {
-        self.sent_at.map_or(Duration::ZERO, |(_, since)| now.since(since))
+        self.sent_at.map_or(Duration::ZERO, |sent_at| now.since(sent_at.first))
     }
 
     /// Handles a message, and returns its changes that are new and in order.
@@ -62,13 +69,16 @@ impl Stream {
             let count = acknowledged as usize;
             self.queue.drain(..count);
             self.first = message.received;
-            (self.sent, self.due) = (self.sent.saturating_sub(count), self.due.saturating_sub(count));
-            self.sent_at = (self.sent > 0).then_some((now, now));
+            self.sent = self.sent.saturating_sub(count);
+            self.due = self.due.saturating_sub(count);
+            self.sent_at = (self.sent > 0).then_some(SendTimes { last: now, first: now });
         }
+
         self.owes_ack |= !message.changes.is_empty();
         if message.changes.first() == Some(&Change::Reset) {
             self.received = self.received.max(message.first);
         }
+
         let known = self.received.checked_sub(message.first).and_then(|known| usize::try_from(known).ok());
         let new = known.and_then(|known| message.changes.get(known..)).unwrap_or_default();
         self.received = self.received.saturating_add(new.len() as u64);
@@ -77,7 +87,8 @@ impl Stream {
 
     /// Returns when the unacknowledged changes must be sent again.
     pub(super) fn resend_at(&self, timeout: Duration) -> Option<Timestamp> {
-        self.sent_at.filter(|_| self.sent > 0).map(|(at, _)| at.plus(timeout))
+        let sent_at = self.sent_at?;
+        (self.sent > 0).then(|| sent_at.last.plus(timeout))
     }
 
     pub(super) const fn resend(&mut self) {
@@ -92,11 +103,16 @@ impl Stream {
         if !self.has_transmit() {
             return None;
         }
-        let (from, to) = (self.sent, self.due.min(WINDOW).min(self.sent + Message::MAX_CHANGES));
+
+        let from = self.sent;
+        let to = self.due.min(WINDOW).min(self.sent + Message::MAX_CHANGES);
         if from == 0 && to > 0 {
-            self.sent_at = Some((now, self.sent_at.map_or(now, |(_, since)| since)));
+            let first = self.sent_at.map_or(now, |sent_at| sent_at.first);
+            self.sent_at = Some(SendTimes { last: now, first });
         }
-        (self.sent, self.owes_ack) = (to, false);
+        self.sent = to;
+        self.owes_ack = false;
+
         let changes = self.queue.range(from..to).copied().collect();
         Some(Message { received: self.received, first: self.first.saturating_add(from as u64), changes })
     }
