@@ -67,12 +67,17 @@ pub(crate) enum DebtMessage {
 impl DebtMessage {
     pub(crate) fn encode(self) -> Vec<u8> {
         let (key, rest) = match self {
-            Self::Report(key, it) => (key, vec![0, it.lasting, it.per_window, it.expiring, it.until.unix_ms()]),
+            Self::Report(key, owed) => {
+                (key, vec![0, owed.lasting, owed.per_window, owed.expiring, owed.until.unix_ms()])
+            }
             Self::Reset(key, at) => (key, vec![1, at.unix_ms()]),
         };
         let head = [(key.caller.bits() >> 64) as u64, key.caller.bits() as u64, key.unit, key.slice_ms];
+
         let mut out = Vec::new();
-        head.into_iter().chain(rest).for_each(|number| put_number(number, &mut out));
+        for number in head.into_iter().chain(rest) {
+            put_number(number, &mut out);
+        }
         out
     }
 
@@ -80,10 +85,14 @@ impl DebtMessage {
         let mut next = || take_number(&mut bytes);
         let caller = CallerId::from_bits(u128::from(next()?) << 64 | u128::from(next()?));
         let key = DebtKey { caller, unit: next()?, slice_ms: next()? };
+
         match next()? {
             0 => {
-                let (lasting, per_window, expiring) = (next()?, next()?, next()?);
-                Some(Self::Report(key, Owed { lasting, per_window, expiring, until: Timestamp::from_unix_ms(next()?) }))
+                let lasting = next()?;
+                let per_window = next()?;
+                let expiring = next()?;
+                let until = Timestamp::from_unix_ms(next()?);
+                Some(Self::Report(key, Owed { lasting, per_window, expiring, until }))
             }
             1 => Some(Self::Reset(key, Timestamp::from_unix_ms(next()?))),
             _ => None,

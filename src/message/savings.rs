@@ -25,8 +25,11 @@ impl Savings {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let head = [(self.heir.bits() >> 64) as u64, self.heir.bits() as u64, self.limit.bits(), self.shape];
         let totals = self.totals.iter().flat_map(|(slice, total)| [*slice, *total]);
+
         let mut out = Vec::new();
-        head.into_iter().chain(totals).for_each(|number| put_number(number, &mut out));
+        for number in head.into_iter().chain(totals) {
+            put_number(number, &mut out);
+        }
         out
     }
 
@@ -35,6 +38,7 @@ impl Savings {
         let numbers: Vec<u64> = numbers.collect::<Option<_>>()?;
         let (&[high, low, limit, shape], rest) = numbers.split_first_chunk()?;
         let (pairs, []) = rest.as_chunks() else { return None };
+
         let totals = pairs.iter().map(|&[slice, total]| (slice, total)).collect();
         let heir = ReplicaId::from_bits(u128::from(high) << 64 | u128::from(low));
         Some(Self { heir, limit: LimitId::from_bits(limit), shape, totals })

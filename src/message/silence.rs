@@ -76,11 +76,18 @@ impl Subject {
 impl SilenceMessage {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
-        let mut put = |numbers: &[u64]| numbers.iter().for_each(|number| put_number(*number, &mut out));
+        let mut put = |numbers: &[u64]| {
+            for number in numbers {
+                put_number(*number, &mut out);
+            }
+        };
+
         match self {
             Self::Query(subjects) => {
                 put(&[0]);
-                subjects.iter().for_each(|subject| put(&subject.numbers()));
+                for subject in subjects {
+                    put(&subject.numbers());
+                }
             }
             Self::Reply(reports) => {
                 put(&[1]);
@@ -92,7 +99,9 @@ impl SilenceMessage {
             }
             Self::Unlisted(pairs) => {
                 put(&[4]);
-                pairs.iter().flatten().for_each(|subject| put(&subject.numbers()));
+                for subject in pairs.iter().flatten() {
+                    put(&subject.numbers());
+                }
             }
             Self::Waiting(until) => put(&[2, until.unix_ms()]),
             Self::Reclaimed(period) => put(&[3, period.start.unix_ms(), period.end.unix_ms()]),
@@ -104,12 +113,14 @@ impl SilenceMessage {
     pub(crate) fn decode(mut bytes: &[u8]) -> Option<Self> {
         let numbers = std::iter::from_fn(|| (!bytes.is_empty()).then(|| take_number(&mut bytes)));
         let numbers: Vec<u64> = numbers.take(1 + 6 * MAX_SUBJECTS).collect::<Option<_>>()?;
+
         let time = Timestamp::from_unix_ms;
         let report = |&[high, low, port, asked, heard, skipped]: &[u64; 6]| {
             let skipped = (skipped > 0).then_some(time(skipped));
             let observation = (asked > 0).then_some(Observation { asked: time(asked), heard: time(heard), skipped });
             Some((Subject::from_numbers([high, low, port])?, observation))
         };
+
         match numbers.as_slice() {
             [0, rest @ ..] => {
                 let subjects = rest.as_chunks().0.iter().take(MAX_SUBJECTS).copied().map(Subject::from_numbers);

@@ -173,6 +173,7 @@ impl Quota {
                 (half, Duration::from_millis(ms.try_into().ok()?))
             }
         };
+
         let slice = Self::new(self.unit, amount, length).ok()?;
         (slice.window >= WindowLength::SECOND).then_some(slice)
     }
@@ -251,6 +252,7 @@ impl Quota {
         hash.write_u64(self.unit as u64);
         hash.write_u64(self.amount.get());
         hash.write_u64(self.window.ms().get());
+
         match self.kind {
             WindowKind::Fixed => hash.write_u64(0),
             WindowKind::Sliding { parts } => hash.write(&[1, parts]),
@@ -267,6 +269,7 @@ impl Quota {
                 hash.write(&zone.to_bytes());
             }
         }
+
         hash.write(&[u8::from(self.at_once)]);
         hash.finish()
     }
@@ -284,7 +287,8 @@ impl Quota {
     }
 
     fn readable_window(self, show: impl Fn(u64) -> String) -> String {
-        let (window, name) = (self.window.readable(), self.kind.name());
+        let window = self.window.readable();
+        let name = self.kind.name();
         match (self.kind, self.kind.zone()) {
             (_, Some(Zone::UTC)) => format!("per {name} (UTC)"),
             (_, Some(zone)) => format!("per {name} (time zone {})", zone.readable()),

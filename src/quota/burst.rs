@@ -33,6 +33,7 @@ impl Quota {
     pub(crate) fn better_burst(self) -> Option<(u64, f64)> {
         let WindowKind::Bucket { burst } = self.kind() else { return None };
         let present = Some(self.steady_percent()).filter(|percent| *percent < ACCEPTABLE_PERCENT)?;
+
         // Only a refill below 10 units can lose 10%, so the burst is below 100.
         let smaller = (1..burst.get()).filter_map(|burst| Some((burst, self.with_burst(burst)?.steady_percent())));
         // Of equally good bursts, this selects the largest.
@@ -48,7 +49,10 @@ impl Quota {
     /// Returns the longest valid `edge`. A reduced default burst shortens the lead time but not this, because such
     /// a bucket has more room for the requests in transit.
     pub(crate) fn max_edge(self) -> Duration {
-        self.with_burst(self.amount()).filter(|_| self.default_bucket() == Some(self)).unwrap_or(self).lead()
+        match self.with_burst(self.amount()) {
+            Some(unreduced) if self.default_bucket() == Some(self) => unreduced.lead(),
+            _ => self.lead(),
+        }
     }
 }
 

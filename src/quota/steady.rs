@@ -24,7 +24,9 @@ impl SteadyClock {
         if self.steady.since(wall.plus(self.offset)) >= MIN_STEP {
             self.offset = self.steady.since(wall);
         }
-        (self.wall, self.steady) = (wall, self.steady_at(wall));
+
+        self.wall = wall;
+        self.steady = self.steady_at(wall);
         self.steady
     }
 

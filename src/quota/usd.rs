@@ -33,7 +33,8 @@ impl Usd {
         let micros = dollars * MICROS_PER_DOLLAR as f64;
         let nearest = micros.round();
         let is_whole = (micros - nearest).abs() <= micros * 8.0 * f64::EPSILON;
-        (0.0..u64::MAX as f64).contains(&micros).then(|| Self(if is_whole { nearest } else { micros.ceil() } as u64))
+        let rounded = if is_whole { nearest } else { micros.ceil() };
+        (0.0..u64::MAX as f64).contains(&micros).then_some(Self(rounded as u64))
     }
 
     /// Returns the amount in millionths of a dollar.

@@ -206,11 +206,11 @@ impl Window {
     /// Splits the window into `parts` equal intervals and returns the one with zero-based index `part`.
     pub(crate) fn part(self, part: u32, parts: u32) -> Self {
         let length_ms = u128::from(self.end.unix_ms() - self.start.unix_ms());
-        let [start, end] = [part, part + 1].map(|part| {
+        let start_of = |part: u32| {
             let after_ms = length_ms * u128::from(part) / u128::from(parts);
             Timestamp::from_unix_ms(self.start.unix_ms() + after_ms as u64)
-        });
-        Self { number: self.number, start, end }
+        };
+        Self { number: self.number, start: start_of(part), end: start_of(part + 1) }
     }
 }
 

@@ -147,6 +147,7 @@ impl Zone {
         if start == end {
             return Err(ZoneError::Season);
         }
+
         Ok(match offset.cmp(&standard) {
             Ordering::Equal => zone,
             Ordering::Greater => Self { standard, daylight: Some(Daylight { offset, start, end }) },
@@ -165,6 +166,7 @@ impl Zone {
         let number = (seconds + i64::from(self.standard)).div_euclid(DAY);
         let is_next = self.start_of(number + 1) <= seconds;
         let number = number + i64::from(is_next);
+
         let start = if number <= 0 { Timestamp::ZERO } else { timestamp(self.start_of(number)) };
         let number = number.max(0);
         Day { number: number.unsigned_abs(), start, end: timestamp(self.start_of(number + 1)) }
@@ -183,6 +185,7 @@ impl Zone {
         if daylight.is_on(early, self.standard) {
             return early;
         }
+
         // DST may start between `early` and `late` and skip midnight. The day then starts at the change.
         let starts = years_around(early).map(|year| daylight.start.instant(year, self.standard));
         starts.into_iter().find(|at| (early..late).contains(at) && daylight.is_on(*at, self.standard)).unwrap_or(late)
@@ -197,6 +200,7 @@ impl Zone {
             bytes[4..8].copy_from_slice(&self.standard.to_le_bytes());
             return bytes;
         };
+
         bytes[4..8].copy_from_slice(&daylight.offset.to_le_bytes());
         bytes[8..15].copy_from_slice(&daylight.start.to_bytes());
         bytes[15..].copy_from_slice(&daylight.end.to_bytes());
@@ -209,8 +213,10 @@ impl Zone {
         let standard = i32::from_le_bytes([*a, *b, *c, *d]);
         let offset = i32::from_le_bytes([*e, *f, *g, *h]);
         if offset == standard {
-            return Self::offset(standard).ok().filter(|_| rule.iter().all(|byte| *byte == 0));
+            let has_no_rule = rule.iter().all(|byte| *byte == 0);
+            return if has_no_rule { Self::offset(standard).ok() } else { None };
         }
+
         let (start, end) = rule.split_first_chunk()?;
         let zone = Self::new(standard, offset, Change::from_bytes(*start)?, Change::from_bytes(end.try_into().ok()?)?);
         zone.ok().filter(|zone| zone.to_bytes() == *bytes)
@@ -236,12 +242,14 @@ impl Change {
         let month = i64::from(self.month);
         let first = first_of(year, month);
         let next_month = if month == 12 { first_of(year + 1, 1) } else { first_of(year, month + 1) };
+
         // 1970-01-01 was a Thursday.
         let to_weekday = (i64::from(self.weekday) - 4 - first).rem_euclid(7);
         let mut day = first + to_weekday + (i64::from(self.week) - 1) * 7;
         if day >= next_month {
             day -= 7;
         }
+
         day * DAY + i64::from(self.at) - i64::from(offset_before)
     }
 

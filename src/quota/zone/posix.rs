@@ -24,6 +24,7 @@ impl Zone {
         if text.rest().is_empty() {
             return Self::offset(standard);
         }
+
         text.name()?;
         let offset = match text.rest().chars().next() {
             None => return Err(ZoneError::NoRule),
@@ -33,11 +34,13 @@ impl Zone {
         if text.rest().is_empty() {
             return Err(ZoneError::NoRule);
         }
+
         let start = text.change()?;
         let end = text.change()?;
         if !text.rest().is_empty() {
             return Err(text.expected("the end"));
         }
+
         Self::new(standard, offset, start, end)
     }
 }
@@ -83,6 +86,7 @@ impl<'a> Cursor<'a> {
         } else {
             self.take_while(|c| c.is_ascii_alphabetic()).len() >= 3
         };
+
         if !is_valid {
             self.at = at;
             return Err(self.expected(EXPECTED));
@@ -106,13 +110,12 @@ impl<'a> Cursor<'a> {
         if !self.skip('M') {
             return Err(self.expected("a change, such as M3.2.0"));
         }
+
         let month = self.number(2, 1..=12, "a month, 1 to 12")?;
         let week = self.part('.', 1..=5, "a week of the month, .1 to .4, or .5 for the last")?;
         let weekday = self.part('.', 0..=6, "a weekday, .0 for Sunday to .6")?;
-        let at = match self.skip('/') {
-            true => self.time(167, "a time, at most 167 hours: 2 or -1:30")?,
-            false => DEFAULT_CHANGE_TIME,
-        };
+        let at =
+            if self.skip('/') { self.time(167, "a time, at most 167 hours: 2 or -1:30")? } else { DEFAULT_CHANGE_TIME };
         Ok(Change { month: month as u8, week: week as u8, weekday: weekday as u8, at })
     }
 
@@ -122,6 +125,7 @@ impl<'a> Cursor<'a> {
         if !is_negative {
             self.skip('+');
         }
+
         let digits = if max_hours > 99 { 3 } else { 2 };
         let mut seconds = self.number(digits, 0..=max_hours, expected)? * 3_600;
         if self.rest().starts_with(':') {
@@ -169,10 +173,12 @@ impl fmt::Display for Zone {
         write_name(f, self.standard)?;
         write_time(f, -self.standard)?;
         let Some(daylight) = self.daylight else { return Ok(()) };
+
         write_name(f, daylight.offset)?;
         if daylight.offset != self.standard + 3_600 {
             write_time(f, -daylight.offset)?;
         }
+
         for change in [daylight.start, daylight.end] {
             write!(f, ",M{}.{}.{}", change.month, change.week, change.weekday)?;
             if change.at != DEFAULT_CHANGE_TIME {
@@ -230,6 +236,7 @@ fn sign(offset: i32) -> char {
     if offset < 0 { '-' } else { '+' }
 }
 
+/// Returns the hours, minutes and seconds of a time, without its sign.
 fn split(time: i32) -> (u32, u32, u32) {
     let time = time.unsigned_abs();
     (time / 3_600, time / 60 % 60, time % 60)
