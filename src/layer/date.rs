@@ -2,6 +2,12 @@
 
 use std::time::Duration;
 
+use jiff::Timestamp;
+use jiff::tz::Offset;
+
+/// The seconds in 400 years, after which the calendar repeats.
+const CYCLE_SECONDS: u64 = 146_097 * 86_400;
+
 /// Parses a duration in Go's format, such as `6m0s`.
 pub fn parse_go_duration(text: &str) -> Option<Duration> {
     let mut rest = text;
@@ -31,30 +37,20 @@ pub fn parse_go_duration(text: &str) -> Option<Duration> {
 
 /// Formats a time as RFC 3339, in UTC and whole seconds.
 pub(super) fn rfc3339(unix_ms: u64) -> String {
+    // jiff's times end in the year 9999, so it gets only the time within a cycle.
     let seconds = unix_ms / 1_000;
-    let days = seconds / 86_400;
-    let rest = seconds % 86_400;
-    let (year, month, day) = civil(days);
-    format!("{year:04}-{month:02}-{day:02}T{:02}:{:02}:{:02}Z", rest / 3_600, rest / 60 % 60, rest % 60)
-}
+    let in_cycle = Timestamp::from_second((seconds % CYCLE_SECONDS) as i64).expect("it is before the year 2370");
+    let time = Offset::UTC.to_datetime(in_cycle);
 
-/// Days from year 0, March 1, to the Unix epoch.
-const EPOCH: u64 = 719_468;
-
-/// Days in 400 years.
-const ERA: u64 = 146_097;
-
-/// Returns year, month and day of a day since the Unix epoch (Hinnant, "chrono-compatible low-level date algorithms":
-/// years begin in March, so that the leap day is a year's last).
-fn civil(days: u64) -> (u64, u64, u64) {
-    let days = days + EPOCH;
-    let of_era = days % ERA;
-    let of_400 = (of_era - of_era / 1_460 + of_era / 36_524 - of_era / 146_096) / 365;
-    let of_year = of_era - (365 * of_400 + of_400 / 4 - of_400 / 100);
-    let march_month = (5 * of_year + 2) / 153;
-    let month = (march_month + 2) % 12 + 1;
-    let year = of_400 + days / ERA * 400 + u64::from(month <= 2);
-    (year, month, of_year - (153 * march_month + 2) / 5 + 1)
+    let year = time.year() as u64 + 400 * (seconds / CYCLE_SECONDS);
+    format!(
+        "{year}-{:02}-{:02}T{:02}:{:02}:{:02}Z",
+        time.month(),
+        time.day(),
+        time.hour(),
+        time.minute(),
+        time.second()
+    )
 }
 
 #[cfg(test)]
@@ -68,6 +64,10 @@ mod tests {
             (951_782_400_000, "2000-02-29T00:00:00Z"),
             (1_700_000_010_999, "2023-11-14T22:13:30Z"),
             (4_102_444_799_000, "2099-12-31T23:59:59Z"),
+            (12_622_780_799_999, "2369-12-31T23:59:59Z"),
+            (12_622_780_800_000, "2370-01-01T00:00:00Z"),
+            (253_402_300_800_000, "10000-01-01T00:00:00Z"),
+            (u64::MAX, "584556019-04-03T14:25:51Z"),
         ] {
             assert_eq!(rfc3339(ms), text);
         }
