@@ -41,11 +41,13 @@ pub(crate) fn runtime() -> PyResult<Handle> {
     {
         return Ok(runtime.handle().clone());
     }
+
     let mut builder = Builder::new_multi_thread();
     let started = builder.worker_threads(1).thread_name("quotum").enable_all().build();
     let started = started
         .map_err(|error| PyRuntimeError::new_err(format!("cannot start quotum's background thread: {error}")))?;
     let handle = started.handle().clone();
+
     // Leak a runtime inherited from the parent: dropping it would join threads that do not exist here.
     std::mem::forget(runtime.replace((pid, started)));
     Ok(handle)
@@ -66,6 +68,7 @@ pub(crate) fn start_log() {
                 .with_default(LevelFilter::WARN)
                 .with_targets(["quotum::pod::alone", "quotum::join"].map(|target| (target, LevelFilter::INFO)));
         }
+
         let fields = debug_fn(|out, field, value| quotum::pod::terminal::log_field(out, field.name(), value));
         let lines = tracing_subscriber::fmt::layer().with_writer(LogOutput::default).with_ansi(false);
         let lines = lines.fmt_fields(fields.delimited(" "));
@@ -104,6 +107,7 @@ pub(crate) fn wait<T: Send + 'static>(py: Python<'_>, future: impl Future<Output
     let abort = task.abort_handle();
     let (done, mut result) = oneshot::channel();
     runtime.spawn(async move { done.send(task.await) });
+
     loop {
         let polled =
             py.detach(|| runtime.block_on(async { tokio::time::timeout(SIGNAL_CHECK_INTERVAL, &mut result).await }));
@@ -146,6 +150,7 @@ where
 {
     let event_loop = waiting.call_method0("get_loop")?.unbind();
     let shared = waiting.clone().unbind();
+
     let task = runtime()?.spawn(async move {
         let result = future.await;
         // Taking the GIL fails if the interpreter is shutting down. The result is then dropped.
@@ -153,6 +158,7 @@ where
             let result: Converted = Box::new(move |py| convert(py, result));
             let result = Arc::new(Mutex::new(Some(result)));
             let delivery = Delivery { waiting: shared, result: result.clone() };
+
             // A closing loop may accept the callback and never run it, so drop the result here if the loop is closed.
             let _ = event_loop.call_method1(py, "call_soon_threadsafe", (delivery,));
             let is_closed = event_loop.call_method0(py, "is_closed").and_then(|is_closed| is_closed.extract(py));
@@ -161,6 +167,7 @@ where
             }
         });
     });
+
     waiting.call_method1("add_done_callback", (Abort(task.abort_handle()),))?;
     Ok(waiting)
 }
@@ -225,7 +232,11 @@ impl Delivery {
     fn __call__(&self, py: Python<'_>) -> PyResult<()> {
         let result = take_result(&self.result);
         let is_wanted = !self.waiting.call_method0(py, "done")?.extract::<bool>(py)?;
-        let Some(result) = result.filter(|_| is_wanted) else { return Ok(()) };
+        if !is_wanted {
+            return Ok(());
+        }
+        let Some(result) = result else { return Ok(()) };
+
         match result(py) {
             Ok(value) => self.waiting.call_method1(py, "set_result", (value,))?,
             Err(error) => self.waiting.call_method1(py, "set_exception", (error,))?,

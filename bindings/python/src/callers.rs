@@ -47,6 +47,7 @@ impl<T: Clone> Cached<T> {
         if let Some((_, handle)) = cached.as_ref().and_then(PerProcess::get).filter(|(of, _)| *of == id) {
             return Ok(handle.clone());
         }
+
         let handle = find()?;
         *cached = Some(PerProcess::new((id, handle.clone())));
         Ok(handle)
@@ -152,6 +153,7 @@ impl Caller {
                 "missing cost: each {each} has a budget in dollars. Pass usd= with the most that the request can cost"
             )));
         }
+
         let cost = cost(tokens, requests, usd)?;
         if !cost.has_tokens && quotas.iter().filter_map(Quota::count).any(|quota| quota.unit() != Unit::Requests) {
             return Err(PyTypeError::new_err(NO_TOKENS));
@@ -162,13 +164,14 @@ impl Caller {
     fn request(&self, reserves: bool) -> PyResult<Request> {
         let Callers { limiter, template, handle } = self.callers.get();
         let (route, has_peers) = limiter.get().route(reserves)?;
-        let place = match route {
+        let location = match route {
             Route::Local(limiter, id) => {
-                let callers = || handle.get(id, || template.find(&limiter).map_err(PyValueError::new_err));
-                Location::Local(Source::Caller(self.handle.get(id, || Ok(Arc::new(callers()?.caller(&self.values))))?))
+                let accounts = || handle.get(id, || template.find(&limiter).map_err(PyValueError::new_err));
+                let account = self.handle.get(id, || Ok(Arc::new(accounts()?.caller(&self.values))))?;
+                Location::Local(Source::Caller(account))
             }
             Route::Remote(member) => Location::Remote(member, Target::Caller(template.clone(), self.values.clone())),
         };
-        Ok(Request { name: format!("each {}", template.each), location: place, may_wait: has_peers })
+        Ok(Request { name: format!("each {}", template.each), location, may_wait: has_peers })
     }
 }

@@ -19,17 +19,22 @@ pub(crate) fn read(written: BTreeMap<String, Bound<'_, PyAny>>) -> PyResult<Clas
             weights.insert(name, written.extract()?);
             continue;
         }
+
         let mut fields = serde_json::Map::new();
         for (field, value) in written.extract::<BTreeMap<String, Bound<'_, PyAny>>>()? {
             fields.insert(field, if value.is_none() { Value::Null } else { value.str()?.to_string().into() });
         }
+
         let path = format!("classes.{name}");
         let class = terms::class(&fields.into())
             .map_err(|problem| PyValueError::new_err(format!("{}: {}", problem.field_in(&path), problem.message)))?;
         let weight = u32::try_from(class.weight).map_err(|_| {
             PyValueError::new_err(format!("{path}.weight: {} is out of range. Use 0 to {}", class.weight, u32::MAX))
         })?;
-        guarantees.extend(class.guaranteed.map(|percent| (name.clone(), percent)));
+
+        if let Some(percent) = class.guaranteed {
+            guarantees.insert(name.clone(), percent);
+        }
         weights.insert(name, weight);
     }
     Ok((weights, guarantees))

@@ -4,7 +4,7 @@ use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
 
-use crate::pod::Refusal;
+use crate::pod::message::Refusal;
 
 /// Returns the exception for a rejection. It can be called from any thread.
 pub(crate) fn denied(refusal: Refusal) -> PyErr {
@@ -16,11 +16,13 @@ pub(crate) fn denied(refusal: Refusal) -> PyErr {
         attributes.set_item("limit", refusal.limit)?;
         attributes.set_item("unit", refusal.unit)?;
         attributes.set_item("remaining", refusal.remaining)?;
+
         py.import("quotum._denied")?
             .getattr("Denied")?
             .call((refusal.message,), Some(&attributes))
             .map(PyErr::from_value)
     };
+
     let error = Python::try_attach(|py| build(py).unwrap_or_else(|error| error));
     error.unwrap_or_else(|| PyRuntimeError::new_err("the Python interpreter has shut down"))
 }

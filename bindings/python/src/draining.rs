@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use pyo3::prelude::*;
 
-use crate::pod::Refusal;
+use crate::pod::message::Refusal;
 
 /// How long a request may still wait. The flag is polled, because a forked child could inherit a channel's lock held.
 const GRACE: Duration = Duration::from_secs(1);

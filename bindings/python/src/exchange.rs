@@ -20,10 +20,11 @@ use crate::background;
 use crate::limiter::{Limiter, Metering};
 use crate::permit::Reservation;
 use crate::pod::feedback::{Feedback, Head};
+use crate::pod::member::not_reserved;
 use crate::pod::message::End;
 use crate::pod::message::Estimate;
+use crate::pod::message::Request;
 use crate::pod::metered::Admitted;
-use crate::pod::{Request, not_reserved};
 use crate::process::{PerProcess, lock};
 use crate::slot::AnySlot;
 
@@ -79,7 +80,8 @@ impl Gate {
     fn reserving(&self, endpoint: &str, content_type: &str, body: &[u8], model: Option<&str>) -> PyResult<Reserving> {
         let model = model.or(self.deployment.as_deref()).map(|model| serde_json::Value::from(model).to_string());
         let body = parts::with_unset(&Bytes::copy_from_slice(body), model.iter().map(|model| ("model", &**model)));
-        let (dialect, call, prompt) = read(endpoint, content_type, body)?;
+        let ParsedRequest { dialect, call, prompt } = read(endpoint, content_type, body)?;
+
         let deployment = self.deployment.as_ref().unwrap_or(&call.model).clone();
         let limiter = self.limiter.get();
         if !limiter.has_deployment(&deployment) {
@@ -89,15 +91,21 @@ impl Gate {
                 limiter.deployments()
             )));
         }
+
         background::start_log();
-        let (metering, waits) = (limiter.metering()?, limiter.wait.is_none());
-        let (class, reserve, tokenizer) = (self.class.clone(), self.reserve, Tokenizer::of_model(&call.model));
+        let metering = limiter.metering()?;
+        let waits = limiter.wait.is_none();
+        let class = self.class.clone();
+        let reserve = self.reserve;
+        let tokenizer = Tokenizer::of_model(&call.model);
         let provider = limiter.provider_of(&deployment);
         let has_provider = provider.is_some();
+
         Ok(Box::pin(async move {
             let prompts = Prompts::count(&dialect, (&call, prompt), [tokenizer]).await;
             let request = Request { prompts, cap: call.cap, choices: call.choices, class, waits, ..Request::default() };
             let estimate = Estimate { deployment, reserve, tokenizer, request, provider, model: call.model.clone() };
+
             let (until, reservation, slot, feedback) = match metering {
                 Metering::Local(limiter, deployments) => {
                     let reserved = deployments.reserve(&limiter, estimate, Arc::new(())).await;
@@ -109,16 +117,24 @@ impl Gate {
                     (remote.until, Reservation::Remote(Box::new(remote)), slot.map(AnySlot::Pod), None)
                 }
             };
-            let (reservation, slot) = (Some(PerProcess::new(reservation)), slot.map(PerProcess::new));
+
+            let reservation = Some(PerProcess::new(reservation));
+            let slot = slot.map(PerProcess::new);
             let state = State { reservation, slot, feedback, is_sent: false, reader: None };
             Ok(Exchange { dialect, call, until: until.unwrap_or(f64::MAX), has_provider, state: Mutex::new(state) })
         }))
     }
 }
 
+struct ParsedRequest {
+    dialect: Arc<dyn Dialect>,
+    call: Call,
+    prompt: Prompt,
+}
+
 /// Parses a request body in the endpoint's API format. A body that does not parse gets a generic estimate instead of an
 /// error, so that the provider decides whether it is valid.
-fn read(endpoint: &str, content_type: &str, body: Bytes) -> PyResult<(Arc<dyn Dialect>, Call, Prompt)> {
+fn read(endpoint: &str, content_type: &str, body: Bytes) -> PyResult<ParsedRequest> {
     let known: [Arc<dyn Dialect>; 5] = [
         Arc::new(OpenAiChat),
         Arc::new(OpenAiCompletions),
@@ -129,13 +145,14 @@ fn read(endpoint: &str, content_type: &str, body: Bytes) -> PyResult<(Arc<dyn Di
     if let Some(dialect) = known.into_iter().find(|dialect| dialect.path() == endpoint)
         && let Ok((call, prompt)) = parts::read(&*dialect, body.clone())
     {
-        return Ok((dialect, call, prompt));
+        return Ok(ParsedRequest { dialect, call, prompt });
     }
+
     let other = Other::new(endpoint, content_type);
     let (call, prompt) = parts::read(&other, body).map_err(|bad| {
         PyValueError::new_err(format!("The request cannot be estimated, so it was not sent: {}", bad.message))
     })?;
-    Ok((Arc::new(other), call, prompt))
+    Ok(ParsedRequest { dialect: Arc::new(other), call, prompt })
 }
 
 /// An HTTP request for which quota has been reserved. The reservation is settled at the latest when this is dropped.
@@ -226,6 +243,7 @@ impl Exchange {
         let status = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);
         let content_type = HeaderValue::from_str(content_type).ok().map(|value| (header::CONTENT_TYPE, value));
         let reader = Reader::new(self.dialect.clone(), &self.call, status, HeaderMap::from_iter(content_type));
+
         py.detach(|| {
             let mut state = lock(&self.state);
             state.reader = Some(reader);
@@ -249,7 +267,9 @@ impl Exchange {
     fn broke(&self, py: Python<'_>) {
         py.detach(|| {
             let mut state = lock(&self.state);
-            state.reader.iter_mut().for_each(Reader::broke);
+            if let Some(reader) = &mut state.reader {
+                reader.broke();
+            }
             let receipt = state.reader.as_ref().and_then(Reader::settled).unwrap_or_else(Receipt::lost);
             state.end(End::Read(receipt));
         });

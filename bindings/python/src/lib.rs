@@ -34,17 +34,18 @@ fn _quotum(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<exchange::Gate>()?;
     module.add_class::<limiter::Limiter>()?;
     module.add_class::<permit::Permit>()?;
-    module.add_class::<pod::Pod>()?;
-    module.add_class::<pod::Body>()?;
-    module.add_class::<pod::StreamTally>()?;
+    module.add_class::<pod::python::Pod>()?;
+    module.add_class::<pod::body::Body>()?;
+    module.add_class::<pod::stream::StreamTally>()?;
     module.add_class::<quota::Quota>()?;
     module.add_class::<quota::Standing>()?;
     module.add_class::<slot::HeldSlot>()?;
     module.add_class::<slot::SlotSource>()?;
+
     module.add_function(wrap_pyfunction!(background::stop, module)?)?;
     module.add_function(wrap_pyfunction!(commands::status_command, module)?)?;
     module.add_function(wrap_pyfunction!(commands::forget_command, module)?)?;
-    module.add_function(wrap_pyfunction!(pod::leave_all, module)?)?;
+    module.add_function(wrap_pyfunction!(pod::election::leave_all, module)?)?;
     module.add_function(wrap_pyfunction!(draining::end_waiting, module)?)?;
     Ok(())
 }

@@ -42,11 +42,14 @@ pub(crate) fn parse(id: &str, value: &Bound<'_, PyAny>) -> PyResult<Parsed> {
             "the limits of {id:?} must not be a string. Use a dict such as {{\"tpm\": 100_000}}"
         )));
     }
+
     let mut parsed = Parsed::default();
     if value.is_instance_of::<PyDict>() || value.is_instance_of::<Quota>() {
         parsed.add(id, value)?;
     } else {
-        value.try_iter()?.try_for_each(|item| parsed.add(id, &item?))?;
+        for item in value.try_iter()? {
+            parsed.add(id, &item?)?;
+        }
     }
     Ok(parsed)
 }
@@ -71,20 +74,28 @@ impl Parsed {
             self.quotas.push(*item.cast::<Quota>().map_err(PyErr::from)?.get());
             return Ok(());
         };
+
         for (name, amount) in limits {
             let name: String = name.extract()?;
             if name == "provider" {
                 let provider = amount.extract().map_err(|_| {
                     PyTypeError::new_err(format!("provider of {id:?} is {amount:?}. Use a name such as \"openai\""))
                 })?;
-                if self.provider.replace(provider).is_some() {
+                if self.provider.is_some() {
                     return Err(PyValueError::new_err(format!("provider of {id:?} is set twice. Remove one value")));
                 }
-            } else if name != PARALLEL {
-                self.without_kind.extend(LIMITS.iter().any(|(limit, _)| *limit == name).then_some(self.quotas.len()));
+                self.provider = Some(provider);
+            } else if name == PARALLEL {
+                let limit = slots(id, &amount)?;
+                if self.max_parallel_requests.is_some() {
+                    return Err(PyValueError::new_err(format!("{PARALLEL} of {id:?} is set twice. Remove one value")));
+                }
+                self.max_parallel_requests = Some(limit);
+            } else {
+                if LIMITS.iter().any(|(limit, _)| *limit == name) {
+                    self.without_kind.push(self.quotas.len());
+                }
                 self.quotas.push(quota(id, &name, &amount)?);
-            } else if self.max_parallel_requests.replace(slots(id, &amount)?).is_some() {
-                return Err(PyValueError::new_err(format!("{PARALLEL} of {id:?} is set twice. Remove one value")));
             }
         }
         Ok(())
@@ -92,12 +103,16 @@ impl Parsed {
 }
 
 fn slots(id: &str, amount: &Bound<'_, PyAny>) -> PyResult<u32> {
-    let limit = amount.extract().ok().filter(|_| !amount.is_instance_of::<PyBool>());
-    limit.filter(|limit| (1..=MAX_PARALLEL_REQUESTS).contains(limit)).ok_or_else(|| {
-        PyValueError::new_err(format!(
-            "{PARALLEL} of {id:?} is {amount:?}. Use an int from 1 to {MAX_PARALLEL_REQUESTS}, or omit it for no limit"
-        ))
-    })
+    // Python's `bool` is a subclass of `int`.
+    if let Ok(limit) = amount.extract::<u32>()
+        && !amount.is_instance_of::<PyBool>()
+        && (1..=MAX_PARALLEL_REQUESTS).contains(&limit)
+    {
+        return Ok(limit);
+    }
+    Err(PyValueError::new_err(format!(
+        "{PARALLEL} of {id:?} is {amount:?}. Use an int from 1 to {MAX_PARALLEL_REQUESTS}, or omit it for no limit"
+    )))
 }
 
 fn quota(id: &str, name: &str, amount: &Bound<'_, PyAny>) -> PyResult<Quota> {
@@ -107,6 +122,7 @@ fn quota(id: &str, name: &str, amount: &Bound<'_, PyAny>) -> PyResult<Quota> {
              objects. A deployment also takes provider"
         ))
     })?;
+
     let quota = if DAILY_LIMITS.iter().any(|(limit, _)| *limit == name) {
         // As in LiteLLM, the whole daily quota is available from the start of the day.
         let quota = quotum::Quota::new(unit, amount.extract()?, WindowLength::DAY.duration());

@@ -10,8 +10,8 @@ use pyo3::prelude::*;
 use quotum::{Claim, Unit, Usd};
 
 use crate::background;
-use crate::pod::Remote;
 use crate::pod::direct::Held;
+use crate::pod::member::Remote;
 use crate::pod::message::Cost;
 use crate::pod::message::End;
 use crate::process::{PerProcess, lock};
@@ -114,10 +114,12 @@ impl Permit {
                 None => "missing cost: this permit reserved dollars. Pass usd= with what the request cost",
             }));
         }
+
         let actual = cost([tokens, input_tokens, output_tokens], self.cost.claim().amount(Unit::Requests), usd)?;
         if self.cost.has_tokens && !actual.has_tokens {
             return Err(PyTypeError::new_err(NO_TOKENS));
         }
+
         self.end(py, End::Settle(actual))
     }
 
@@ -185,6 +187,7 @@ pub(crate) fn cost(counts: [Option<u64>; 3], requests: u64, usd: Option<f64>) ->
     if !has_tokens && usd.is_none() {
         return Err(PyTypeError::new_err(NO_TOKENS));
     }
+
     let [tokens, input, output] = counts;
     let claim = Claim::prompt_and_output(input.unwrap_or(0), output.unwrap_or(0));
     let claim = tokens.map_or(claim, |tokens| claim.with(Unit::Tokens, tokens));

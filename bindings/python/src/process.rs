@@ -26,7 +26,8 @@ impl<T> PerProcess<T> {
 
     /// Returns the value, or `None` in another process.
     pub(crate) fn get(&self) -> Option<&T> {
-        self.value.as_ref().filter(|_| self.pid == std::process::id())
+        let value = self.value.as_ref()?;
+        (self.pid == std::process::id()).then_some(value)
     }
 
     /// Returns the value, or `None` in another process.

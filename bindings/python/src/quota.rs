@@ -59,13 +59,20 @@ impl Quota {
         }
     }
 
-    /// Returns the unit, window and kind, which identify a quota whatever its amount.
-    pub(crate) const fn shape(&self) -> (&'static str, WindowLength, WindowKind) {
+    pub(crate) const fn shape(&self) -> Shape {
         match self.0 {
-            Limit::Count(quota) => (quota.unit().name(), quota.window(), quota.kind()),
-            Limit::Dollars(budget) => (USD, budget.window(), budget.kind()),
+            Limit::Count(quota) => Shape { unit: quota.unit().name(), window: quota.window(), kind: quota.kind() },
+            Limit::Dollars(budget) => Shape { unit: USD, window: budget.window(), kind: budget.kind() },
         }
     }
+}
+
+/// The unit, window and kind, which identify a quota whatever its amount.
+#[derive(PartialEq)]
+pub(crate) struct Shape {
+    unit: &'static str,
+    window: WindowLength,
+    kind: WindowKind,
 }
 
 impl fmt::Display for Quota {
@@ -101,6 +108,7 @@ impl TryFrom<Arguments> for Quota {
         if unit != USD && Unit::from_name(&unit).is_none() {
             return Err(format!("{unit:?} is not a unit; use one of: {}, {USD}", Unit::ALL.map(Unit::name).join(", ")));
         }
+
         let decode = |bytes: Vec<u8>| bytes.try_into().ok().and_then(|bytes| Zone::from_bytes(&bytes));
         let zone = zone.map(|bytes| decode(bytes).ok_or("The time zone cannot be decoded.")).transpose()?;
         let kind = match WindowKind::calendar(&kind, zone.unwrap_or(Zone::UTC)) {
@@ -121,11 +129,13 @@ impl TryFrom<Arguments> for Quota {
             }
             None => kind_of(&kind, parts, burst)?,
         };
+
         let Some(unit) = Unit::from_name(&unit) else {
             let kind = kind.complete().ok_or("a bucket of dollars needs its size. Add an argument such as burst=5")?;
             let budget = Budget::new(Usd::from_micros(amount), window, kind);
             return Ok(Self(Limit::Dollars(budget.map_err(|error| error.to_string())?)));
         };
+
         let quota = quotum::Quota::new(unit, amount, window).map(|quota| if at_once { quota.at_once() } else { quota });
         let quota = quota.and_then(|quota| kind.apply(quota));
         Ok(Self(Limit::Count(quota.map_err(|error| error.to_string())?)))
@@ -134,7 +144,7 @@ impl TryFrom<Arguments> for Quota {
 
 impl From<Quota> for Arguments {
     fn from(quota: Quota) -> Self {
-        let (unit, window, kind) = quota.shape();
+        let Shape { unit, window, kind } = quota.shape();
         let (parts, burst) = match kind {
             WindowKind::Sliding { parts } => (Some(parts), None),
             WindowKind::Bucket { burst } => (None, Some(burst.get())),
@@ -178,13 +188,17 @@ impl Quota {
         let number = |name: &str, value: &Bound<'_, PyAny>| -> PyResult<u64> {
             if unit == USD { Ok(dollars(name, value.extract()?)?.micros()) } else { value.extract() }
         };
-        let (amount, burst) = (number("amount", amount)?, burst.map(|burst| number("burst", burst)).transpose()?);
+        let amount = number("amount", amount)?;
+        let burst = burst.map(|burst| number("burst", burst)).transpose()?;
+
         let usual = WindowKind::calendar(kind, Zone::UTC).and_then(WindowKind::nominal_length);
         let usual = usual.unwrap_or(WindowLength::MINUTE);
         let window = window.map_or(Ok(usual.duration()), |window| seconds("window", window))?;
+
         let zone = time_zone.map(zone::parse).transpose();
         let zone = zone.map_err(|error| PyValueError::new_err(format!("time_zone: {error}")))?;
         let zone = zone.map(|zone| zone.to_bytes().to_vec());
+
         let arguments =
             Arguments { unit: unit.to_owned(), amount, window, kind: kind.to_owned(), parts, burst, zone, at_once };
         arguments.try_into().map_err(PyValueError::new_err)
@@ -192,7 +206,7 @@ impl Quota {
 
     #[getter]
     fn unit(&self) -> &'static str {
-        self.shape().0
+        self.shape().unit
     }
 
     #[getter]
@@ -205,7 +219,7 @@ impl Quota {
 
     #[getter]
     fn window(&self) -> f64 {
-        self.shape().1.duration().as_secs_f64()
+        self.shape().window.duration().as_secs_f64()
     }
 
     fn __repr__(&self) -> String {
@@ -309,6 +323,7 @@ impl Standing {
             Amount::Count(count) => count.to_string(),
             Amount::Dollars(dollars) => Usd::from_dollars(dollars).unwrap_or_default().to_string(),
         });
+
         if matches!(quota.0, Limit::Count(quota) if matches!(quota.kind(), WindowKind::Bucket { .. })) {
             return format!(
                 "<quotum.Standing {quota}: {remaining} available now, {spendable} spendable here, full in {resets_in:?}>"

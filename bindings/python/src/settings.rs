@@ -95,12 +95,14 @@ impl Settings {
         let preset = passed.read_preset()?;
         let (mut config, key_file) = settings::cluster(&env).map_err(|error| passed.describe(&error))?;
         let lost_pods = settings::lost_pods(&env).map_err(|error| passed.describe(&error))?;
+
         config.insecure = passed.insecure;
         config.interval = passed.interval.unwrap_or(config.interval);
         config.patience = passed.patience.unwrap_or(config.patience);
         if config.seeds != Seeds::Alone {
             config.check().map_err(|error| explain(&error))?;
         }
+
         let admin = settings::admin(&env).map_err(|error| error.to_string())?;
         // Make the path absolute now, because this worker may first open it after the program has changed its working
         // directory.

@@ -12,8 +12,8 @@ use pyo3::prelude::*;
 use crate::background::{self, Pending};
 use crate::limiter::{Limiter, Metering};
 use crate::pod::lease::Lease;
+use crate::pod::member::not_reserved;
 use crate::pod::message::SlotTarget;
-use crate::pod::not_reserved;
 use crate::process::{PerProcess, lock};
 use crate::quota::seconds;
 
@@ -92,13 +92,16 @@ impl SlotSource {
 
 impl SlotSource {
     fn acquiring(&self) -> PyResult<Pending<HeldSlot>> {
-        let (metering, target, wait) = (self.limiter.get().metering()?, self.target.clone(), self.wait);
+        let metering = self.limiter.get().metering()?;
+        let target = self.target.clone();
+        let wait = self.wait;
         if matches!(metering, Metering::Local(..)) && wait.is_some_and(|wait| !wait.is_zero()) {
             return Err(PyRuntimeError::new_err(
                 "this limiter cannot queue requests, because it has not joined. Call join() before the first \
                  reservation, or remove wait=",
             ));
         }
+
         Ok(Box::pin(async move {
             let slot = match metering {
                 Metering::Local(limiter, _) => {

@@ -16,8 +16,9 @@ use crate::callers::Callers;
 use crate::exchange::Gate;
 use crate::limits::{self, Parsed};
 use crate::permit::{Permit, cost};
-use crate::pod::message::{Deployment, Limits, SlotTarget, Template};
-use crate::pod::{LEAVE_TIMEOUT, Mode, warn_of_repeat};
+use crate::pod::identity::warn_of_repeat;
+use crate::pod::member::LEAVE_TIMEOUT;
+use crate::pod::message::{Deployment, Limits, Mode, SlotTarget, Template};
 use crate::process::lock;
 use crate::quota::{Standing, seconds};
 use crate::settings::{JoinArguments, Settings};
@@ -41,19 +42,23 @@ impl Limiter {
         let defaults = preset.map(Preset::policy).unwrap_or_default();
         let mode = mode.map_or(Ok(Mode::Strict), mode_of)?;
         let own_wait = wait.map(|wait| seconds("wait", wait)).transpose()?;
-        let (wait, edge) = (own_wait.unwrap_or(defaults.wait), seconds("edge", edge)?);
+        let wait = own_wait.unwrap_or(defaults.wait);
+        let edge = seconds("edge", edge)?;
         let (classes, guarantees) = crate::classes::read(classes.unwrap_or_default())?;
+
         let mut limits = Limits::default();
         for (id, quotas) in deployments {
             let id: String = id.extract()?;
             let Parsed { quotas, max_parallel_requests, provider, .. } =
                 limits::parse(&id, &quotas)?.with_providers_windows(&id, edge)?;
-            let (classes, guarantees) = (classes.clone(), guarantees.clone());
+            let classes = classes.clone();
+            let guarantees = guarantees.clone();
             limits.deployments.insert(
                 id,
                 Deployment { quotas, max_parallel_requests, mode, wait, edge, classes, guarantees, provider },
             );
         }
+
         // Build a throwaway limiter so that invalid arguments raise here.
         build(&limits)?;
         Ok(Self {
@@ -83,11 +88,9 @@ impl Limiter {
         requests: u64,
         priority: Option<&str>,
     ) -> PyResult<Permit> {
-        self.request(deployment, priority, true)?.acquire(
-            py,
-            cost([tokens, input_tokens, output_tokens], requests, None)?,
-            false,
-        )
+        let request = self.request(deployment, priority, true)?;
+        let cost = cost([tokens, input_tokens, output_tokens], requests, None)?;
+        request.acquire(py, cost, false)
     }
 
     /// Reserves, waiting up to `wait` for quota from peers if the local quota is too small.
@@ -103,11 +106,9 @@ impl Limiter {
         requests: u64,
         priority: Option<&str>,
     ) -> PyResult<Permit> {
-        self.request(deployment, priority, true)?.acquire(
-            py,
-            cost([tokens, input_tokens, output_tokens], requests, None)?,
-            true,
-        )
+        let request = self.request(deployment, priority, true)?;
+        let cost = cost([tokens, input_tokens, output_tokens], requests, None)?;
+        request.acquire(py, cost, true)
     }
 
     /// As `acquire`, awaited in asyncio.
@@ -123,8 +124,9 @@ impl Limiter {
         requests: u64,
         priority: Option<&str>,
     ) -> PyResult<Bound<'py, PyAny>> {
-        self.request(deployment, priority, true)?
-            .acquire_async(py, cost([tokens, input_tokens, output_tokens], requests, None)?)
+        let request = self.request(deployment, priority, true)?;
+        let cost = cost([tokens, input_tokens, output_tokens], requests, None)?;
+        request.acquire_async(py, cost)
     }
 
     /// Returns a context manager that holds one of a deployment's slots.
@@ -150,10 +152,13 @@ impl Limiter {
     ) -> PyResult<Bound<'py, PyAny>> {
         let this = slf.get();
         this.check_class(priority.as_deref())?;
-        deployment.iter().try_for_each(|id| this.check_deployment(id))?;
+        if let Some(id) = &deployment {
+            this.check_deployment(id)?;
+        }
         let reserve = reserve
             .map_or(Ok(Reserve::default_for(this.preset)), |name| serde_json::from_value(name.into()))
             .map_err(|error| PyValueError::new_err(format!("reserve: {error}")))?;
+
         let gate = Gate { limiter: slf.clone().unbind(), deployment, class: priority, reserve };
         slf.py().import("quotum._wrap")?.call_method1("wrap", (client, gate, stream_options))
     }
@@ -173,6 +178,7 @@ impl Limiter {
             ));
         };
         let template = Template { each, quotas, max_parallel_requests, at_most };
+
         let state = &mut *lock(&slf.get().state);
         let member = state.joined.as_ref().and_then(|joined| joined.member.get());
         let running = member.and_then(|member| member.owned()).map(|(limiter, _)| limiter);
@@ -180,6 +186,7 @@ impl Limiter {
         // If no limiter is running, validate the per-caller limit against an empty one.
         let limiter = running.map_or_else(|| build(&Limits::default()), Ok)?;
         template.find(&limiter).map_err(PyValueError::new_err)?;
+
         if state.limits.add_template(&template)
             && let Some(member) = member
         {
@@ -207,7 +214,8 @@ impl Limiter {
     /// Returns whether this pod is ready for traffic: it runs alone or has discovered its peers.
     #[getter]
     fn ready(&self, py: Python<'_>) -> PyResult<bool> {
-        match self.route(false)?.0 {
+        let (route, _) = self.route(false)?;
+        match route {
             Route::Local(limiter, _) => Ok(py.detach(|| limiter.status().ready)),
             Route::Remote(member) => background::wait(py, member.is_ready()),
         }
@@ -239,6 +247,7 @@ impl Limiter {
     ) -> PyResult<()> {
         let interval = interval.map(|value| seconds("interval", value)).transpose()?;
         let patience = patience.map(|value| seconds("patience", value)).transpose()?;
+
         let passed = JoinArguments {
             preset: self.preset.map(|preset| preset.name().to_owned()),
             seeds,
@@ -261,26 +270,31 @@ impl Limiter {
                 "QUOTUM_PRESET was set after this limiter was created. Set it earlier, or pass Limiter(..., preset=...)",
             ));
         }
+
         let Some(joined) = self.start(py, settings)? else {
             return Ok(());
         };
         if let Some(member) = joined.member.get() {
             background::wait(py, member.joined())??;
         }
+
         let is_repeated = joined.membership.is_repeated;
         if is_repeated {
             tracing::info!(target: "quotum::join", "this limiter counts separately from this process's earlier ones");
         } else {
             tracing::info!(target: "quotum::join", "this limiter shares its limits with {}", joined.membership.shared_with);
         }
+
         if joined.membership.settings.has_successor() {
             py.import("quotum._shutdown")?.call_method0("install")?;
         }
         if self.queues {
             py.import("quotum._shutdown")?.call_method0("end_waiting_at_sigterm")?;
         }
+
         let mut state = lock(&self.state);
-        (state.local, state.joined) = (None, Some(joined));
+        state.local = None;
+        state.joined = Some(joined);
         drop(state);
         if is_repeated { warn_of_repeat(py) } else { Ok(()) }
     }
@@ -336,6 +350,7 @@ fn mode_of(value: &Bound<'_, PyAny>) -> PyResult<Mode> {
             _ => Err(invalid()),
         };
     }
+
     let beta: f64 = value.get_item("elastic").and_then(|beta| beta.extract()).map_err(|_| invalid())?;
     let mode = Mode::Elastic { beta };
     mode.parse().map_err(PyValueError::new_err)?;

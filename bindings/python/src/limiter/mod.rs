@@ -16,9 +16,10 @@ use quotum::ledger::DEFAULT_CLASS;
 use quotum::pod::environment;
 
 use crate::pod::direct::{Source, class_handle};
+use crate::pod::identity::{Membership, warn_if_used_again};
+use crate::pod::member::Member;
 use crate::pod::message::{Limits, Target};
 use crate::pod::metered::Deployments;
-use crate::pod::{Member, Membership, warn_if_used_again};
 use crate::process::{PerProcess, lock};
 use crate::request::{Location, Request};
 use crate::settings::{self, Settings};
@@ -77,6 +78,7 @@ impl State {
         if let Some(limiter) = self.local.as_ref().and_then(PerProcess::get) {
             return Ok(limiter.clone());
         }
+
         let limiter = build(&self.limits)?;
         self.local = Some(PerProcess::new(limiter.clone()));
         Ok(limiter)
@@ -101,6 +103,7 @@ impl Joined {
         if let Some(member) = self.member.get() {
             return Ok(member.clone());
         }
+
         let member = Member::start(&self.membership, limits.clone())?;
         self.member = PerProcess::new(member.clone());
         Ok(member)
@@ -122,24 +125,12 @@ impl Limiter {
             let route = member.owned().map_or_else(|| Route::Remote(member), |(limiter, id)| Route::Local(limiter, id));
             return Ok((route, !joined.membership.settings.is_alone()));
         }
+
         let limiter = state.local()?;
-        if reserves && !std::mem::replace(&mut state.has_reserved, true) {
-            let unused = [
-                ("QUOTUM_STATE_DIR", environment("QUOTUM_STATE_DIR").is_some()),
-                (
-                    if self.wait.is_some() { "`wait`" } else { "the preset's `wait`" },
-                    state.limits.longest_wait() > QUEUES_ABOVE,
-                ),
-            ];
-            for (setting, _) in unused.into_iter().filter(|(_, is_set)| *is_set) {
-                eprintln!("quotum: {setting} is not used by this limiter. Call join() before the first reservation.");
-            }
-            if self.preset == Some(Preset::NeverExceed) {
-                eprintln!(
-                    "quotum: despite the preset never_exceed, this limiter can spend its limits again after a restart. \
-                     Call join() with seeds or state_dir before the first reservation."
-                );
-            }
+        if reserves && !state.has_reserved {
+            state.has_reserved = true;
+            self.warn_of_unused_settings(&state.limits);
+
             let limits = state.limits.clone();
             // A warning runs Python code, which may switch threads.
             drop(guard);
@@ -148,8 +139,27 @@ impl Limiter {
         Ok((Route::Local(limiter, 0), false))
     }
 
+    /// Warns of each setting that has no effect because the limiter has not joined.
+    fn warn_of_unused_settings(&self, limits: &Limits) {
+        let warn = |setting: &str| {
+            eprintln!("quotum: {setting} is not used by this limiter. Call join() before the first reservation.");
+        };
+        if environment("QUOTUM_STATE_DIR").is_some() {
+            warn("QUOTUM_STATE_DIR");
+        }
+        if limits.longest_wait() > QUEUES_ABOVE {
+            warn(if self.wait.is_some() { "`wait`" } else { "the preset's `wait`" });
+        }
+        if self.preset == Some(Preset::NeverExceed) {
+            eprintln!(
+                "quotum: despite the preset never_exceed, this limiter can spend its limits again after a restart. \
+                 Call join() with seeds or state_dir before the first reservation."
+            );
+        }
+    }
+
     pub(crate) fn metering(&self) -> PyResult<Metering> {
-        let route = self.route(true)?.0;
+        let (route, _) = self.route(true)?;
         let state = &mut *lock(&self.state);
         match (&mut state.joined, route) {
             (Some(joined), _) => joined.member(&state.limits).map(Metering::Pod),
@@ -191,11 +201,12 @@ impl Limiter {
 
     fn request(&self, deployment: &str, class: Option<&str>, reserves: bool) -> PyResult<Request> {
         self.check_class(class)?;
+
         let handle = |limiter: &quotum::Limiter| {
             limiter.handle(deployment).map_err(|error| PyKeyError::new_err(error.to_string()))
         };
         let (route, has_peers) = self.route(reserves)?;
-        let place = match route {
+        let location = match route {
             Route::Local(limiter, _) => {
                 Location::Local(Source::Deployment(deployment.to_owned(), class_handle(handle(&limiter)?, class)))
             }
@@ -209,8 +220,9 @@ impl Limiter {
                 Location::Remote(member, Target::Deployment(deployment.to_owned(), class.map(str::to_owned)))
             }
         };
+
         let may_wait = has_peers || self.queues;
-        Ok(Request { name: deployment.to_owned(), location: place, may_wait })
+        Ok(Request { name: deployment.to_owned(), location, may_wait })
     }
 
     /// Starts to join the fleet in the background. Returns `None` if the limiter can stay as it is, for example because
@@ -218,6 +230,7 @@ impl Limiter {
     fn start(&self, py: Python<'_>, settings: Settings) -> PyResult<Option<Joined>> {
         let starter = py.import("multiprocessing")?.call_method0("parent_process")?;
         let starter = starter.getattr_opt("pid")?.map(|pid| pid.extract()).transpose()?;
+
         let state = lock(&self.state);
         state.check_process()?;
         match &state.joined {
@@ -235,6 +248,7 @@ impl Limiter {
             None if state.has_reserved && settings.is_alone() => return Ok(None),
             _ => {}
         }
+
         let membership = Membership::new(settings, &state.limits, starter);
         let member = PerProcess::new(Member::start(&membership, state.limits.clone())?);
         Ok(Some(Joined { membership, member }))

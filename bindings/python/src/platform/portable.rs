@@ -31,15 +31,20 @@ fn directory(name: &str) -> PathBuf {
 
 /// Listens under a name until the claim is dropped. Fails with `AddrInUse` while another listener has it.
 pub(crate) fn listen(name: &str) -> io::Result<(UnixListener, NameClaim)> {
-    let (path, in_use) = (directory(name), || io::Error::from(io::ErrorKind::AddrInUse));
-    // The previous listener may be removing the directory.
-    let lock =
-        private_dir::create(&path).map_err(|it| if it.kind() == io::ErrorKind::NotFound { in_use() } else { it })?;
+    let path = directory(name);
+    let in_use = || io::Error::from(io::ErrorKind::AddrInUse);
+
+    let lock = match private_dir::create(&path) {
+        // The previous listener may be removing the directory.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(in_use()),
+        created => created?,
+    };
     match lock.try_lock() {
         Ok(()) if private_dir::is_at(&lock, &path) => {}
         Ok(()) | Err(TryLockError::WouldBlock) => return Err(in_use()),
         Err(TryLockError::Error(error)) => return Err(error),
     }
+
     // A listener that was killed has left its socket file.
     let _ = fs::remove_file(path.join(SOCKET));
     Ok((UnixListener::bind(path.join(SOCKET))?, NameClaim { path, _lock: lock }))
@@ -52,8 +57,10 @@ pub(crate) fn connect(name: &str) -> io::Result<UnixStream> {
 pub(crate) fn process(pid: u32) -> Option<Process> {
     let arguments = ["-o", "ppid=", "-o", "flags=", "-o", "lstart=", "-p", &pid.to_string()];
     let output = Command::new("/bin/ps").args(arguments).env_clear().env("TZ", "UTC").output().ok()?;
+
     let mut fields = str::from_utf8(&output.stdout).ok()?.split_whitespace();
-    let (parent, flags) = (fields.next()?.parse().ok()?, u64::from_str_radix(fields.next()?, 16).ok()?);
+    let parent = fields.next()?.parse().ok()?;
+    let flags = u64::from_str_radix(fields.next()?, 16).ok()?;
     // By ps(1), macOS marks a process that has called `exec` (P_EXEC), and Linux one that has not.
     let is_fork = if cfg!(target_os = "macos") { flags & 0x4000 == 0 } else { flags & 1 != 0 };
     Some(Process { pid, parent, started: Vec::from_iter(fields).join(" "), is_fork })

@@ -18,11 +18,14 @@ impl Accounts {
     pub(crate) fn new(limiter: &Limiter, each: &str, limits: &[Quota], at_most: Option<usize>) -> Result<Self, String> {
         let budgets: Vec<_> = limits.iter().filter_map(Quota::budget).collect();
         let quotas: Vec<_> = limits.iter().filter_map(Quota::count).collect();
+
         // `callers` reports the error for an empty list.
         let quotas = (!quotas.is_empty() || limits.is_empty()).then(|| limiter.callers(each, quotas));
         let quotas = quotas.transpose().map_err(|error| error.to_string())?;
+
         let budgets = (!budgets.is_empty()).then(|| limiter.budgets(each, budgets));
         let budgets = budgets.transpose().map_err(|error| error.to_string())?;
+
         Ok(Self {
             quotas: quotas.map(|quotas| at_most.into_iter().fold(quotas, Callers::at_most)),
             budgets: budgets.map(|budgets| at_most.into_iter().fold(budgets, Budgets::at_most)),
@@ -49,7 +52,8 @@ impl Account {
         let budgets = self.budgets.as_ref().map(|budgets| budgets.try_acquire(cost.usd().unwrap_or_default()));
         let budgets = budgets.transpose().map_err(|denied| Refusal::of_budget(&denied))?;
         let quotas = self.quotas.as_ref().map(|quotas| quotas.try_acquire(cost.claim()));
-        Ok(AccountPermit { quotas: quotas.transpose().map_err(|denied| Refusal::of_caller(&denied))?, budgets })
+        let quotas = quotas.transpose().map_err(|denied| Refusal::of_caller(&denied))?;
+        Ok(AccountPermit { quotas, budgets })
     }
 
     pub(crate) async fn acquire(&self, cost: Cost) -> Result<AccountPermit, Box<Refusal>> {
@@ -80,8 +84,12 @@ pub(crate) struct AccountPermit {
 
 impl AccountPermit {
     pub(crate) fn start(&mut self) {
-        self.quotas.iter_mut().for_each(CallerPermit::start);
-        self.budgets.iter_mut().for_each(BudgetPermit::start);
+        if let Some(permit) = &mut self.quotas {
+            permit.start();
+        }
+        if let Some(permit) = &mut self.budgets {
+            permit.start();
+        }
     }
 
     pub(crate) fn settle(self, actual: Cost) {
@@ -95,7 +103,11 @@ impl AccountPermit {
     }
 
     pub(crate) fn refund(self) {
-        self.quotas.into_iter().for_each(CallerPermit::refund);
-        self.budgets.into_iter().for_each(BudgetPermit::refund);
+        if let Some(permit) = self.quotas {
+            permit.refund();
+        }
+        if let Some(permit) = self.budgets {
+            permit.refund();
+        }
     }
 }

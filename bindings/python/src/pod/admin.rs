@@ -20,7 +20,7 @@ use tokio::time::sleep;
 
 use super::book::Book;
 use super::message::RETRY_DELAY;
-use super::{ERROR_RETRY_DELAY, Shared};
+use super::shared::{ERROR_RETRY_DELAY, Shared};
 
 /// The number of failed attempts to bind the admin port before an error is logged. The worker that served the port
 /// before may still be exiting.
@@ -110,9 +110,11 @@ pub(super) async fn serve(address: SocketAddr, bound: Option<TcpListener>, owner
         Some(listener) => listener,
         None => bind(address).await,
     };
+
     let owner = Arc::new(owner);
     let router = admin::router(owner.clone()).route("/budgets", any(no_budgets));
     let router = router.into_make_service_with_connect_info::<SocketAddr>();
+
     tokio::select! {
         // Runs until the runtime shuts down.
         _ = axum::serve(listener, router) => {}

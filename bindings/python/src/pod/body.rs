@@ -61,10 +61,11 @@ impl Body {
     pub(super) async fn measure(&self, api: String, tokenizers: Vec<Tokenizer>) -> Result<Request, String> {
         if let Some(known) = &*lock(&self.measured)
             && known.api == api
-            && tokenizers.iter().all(|it| known.tokenizers.contains(it))
+            && tokenizers.iter().all(|tokenizer| known.tokenizers.contains(tokenizer))
         {
             return Ok(known.request.clone());
         }
+
         let request = request(&dialect(&api), self.json.clone(), tokenizers.clone()).await?;
         *lock(&self.measured) = Some(Measured { api, tokenizers, request: request.clone() });
         Ok(request)

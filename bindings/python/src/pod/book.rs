@@ -1,8 +1,7 @@
 //! The pod's table of open reservations, kept by the owner (the worker that runs the pod's limiter).
 //!
-//! It selects a deployment for each request and settles by the request's outcome, following docs/internals/algorithm.md
-//! section
-//! 4.
+//! It selects a deployment for each request and settles by the request's outcome, following section 4 of
+//! docs/internals/algorithm.md.
 //!
 //! Invariant: a reservation that is never settled, for example because its worker died, stays charged.
 
@@ -102,10 +101,12 @@ impl Book {
     pub(crate) fn new(builder: Builder, declared: &[Declared], observer: Arc<dyn Metrics>) -> Result<Self, String> {
         let builder = declared.iter().try_fold(builder, |builder, one| one.add_to(builder))?;
         let limiter = builder.build().map_err(|error| error.to_string())?.with_fleet_figures();
+
         // Joining the fleet takes into account only the caller windows that are registered by then, and the real
         // per-caller limits arrive later, with requests. So register a placeholder with a one-minute window now.
         let minute = [quotum::Quota::requests(1).per_minute()];
         limiter.callers("key", minute).map_err(|error| error.to_string())?;
+
         let book = Self::empty(limiter, observer)?;
         book.declare(declared, OWNER_WORKER)?;
         Ok(book)
@@ -117,10 +118,12 @@ impl Book {
     /// If a limit is invalid, or the builder's state directory cannot be opened.
     pub(super) fn direct(builder: Builder, limits: Limits, observer: Arc<dyn Metrics>) -> Result<Self, String> {
         let book = Self::empty(limits.build(builder)?, observer)?;
+
         // A forked job ends with `os._exit`, which runs no hook.
         if crate::platform::process(std::process::id()).is_some_and(|own| own.is_fork) {
             book.limiter().with_ledger(|ledger, _| ledger.expect_sudden_exit());
         }
+
         book.declare_direct(limits)?;
         Ok(book)
     }
@@ -128,12 +131,14 @@ impl Book {
     fn empty(limiter: Limiter, observer: Arc<dyn Metrics>) -> Result<Self, String> {
         let default_reserve = Reserve::default_for(limiter.preset());
         let served = Configured { limiter, deployments: BTreeMap::new(), by_worker: BTreeMap::new() };
+
         // Start reservation ids at a random value, so that ids issued by a worker that ran the limiter earlier match no
         // reservation here.
         let first = getrandom::u64().map_err(|error| error.to_string())? >> 12;
         let all_open = OpenReservations { workers: BTreeSet::from([OWNER_WORKER]), ..OpenReservations::default() };
         let open = Mutex::new(all_open);
         let next = AtomicU64::new(first | 1);
+
         Ok(Self {
             id: first | 1,
             direct: Mutex::default(),
@@ -163,12 +168,15 @@ impl Book {
     pub(super) fn declare_direct(&self, mut limits: Limits) -> Result<(), String> {
         let mut served = self.configured.write().ignore_poison();
         let mut declared = lock(&self.direct);
+
         for (id, deployment) in &declared.deployments {
             limits.deployments.entry(id.clone()).or_insert_with(|| deployment.clone());
         }
+
         limits.register(&served.limiter)?;
         served.limiter =
             served.limiter.reconfigure(limits.add_to(Limiter::builder())?).map_err(|error| error.to_string())?;
+
         self.wrapped.reconfigure(&served.limiter);
         *declared = limits;
         Ok(())
@@ -199,6 +207,8 @@ impl Book {
     /// If a deployment's limits are invalid. The message names the deployment, and nothing is changed.
     pub(crate) fn declare(&self, declared: &[Declared], worker: u64) -> Result<(), String> {
         let mut served = self.configured.write().ignore_poison();
+
+        // Keep the known deployments, except those that only this worker has declared.
         let mut all: BTreeMap<&str, &Declared> =
             served.deployments.values().map(|(known, _)| (known.id.as_str(), known)).collect();
         all.retain(|id, _| {
@@ -206,16 +216,20 @@ impl Book {
             workers.map(|(number, _)| *number).ne([worker])
         });
         all.extend(declared.iter().map(|one| (one.id.as_str(), one)));
+
         let builder = all.values().try_fold(Limiter::builder(), |builder, one| one.add_to(builder))?;
         let limiter = served.limiter.reconfigure(builder).map_err(|error| error.to_string())?;
+
         let mut deployments = BTreeMap::new();
         for (id, declared) in all {
             let handle = limiter.handle(id).map_err(|error| error.to_string())?;
-            let deployment =
-                declared.deployment(handle, served.deployments.get(id).map(|(_, previous)| &**previous))?;
+            let previous = served.deployments.get(id).map(|(_, previous)| &**previous);
+            let deployment = declared.deployment(handle, previous)?;
             deployments.insert(id.to_owned(), (declared.clone(), Arc::new(deployment)));
         }
-        (served.limiter, served.deployments) = (limiter, deployments);
+
+        served.limiter = limiter;
+        served.deployments = deployments;
         served.by_worker.insert(worker, declared.iter().map(|one| one.id.clone()).collect());
         Ok(())
     }
@@ -238,7 +252,7 @@ impl Book {
         served
             .deployments
             .values()
-            .filter_map(|(it, _)| Some((it.id.clone(), it.read_terms().ok()?.reserve()?)))
+            .filter_map(|(declared, _)| Some((declared.id.clone(), declared.read_terms().ok()?.reserve()?)))
             .collect()
     }
 
@@ -263,10 +277,12 @@ impl Book {
     /// saving its state, and may have spent it.
     pub(crate) fn forfeit(&self) {
         let served = self.configured.read().ignore_poison();
+
         for handle in served.limiter.deployments().filter_map(|id| served.limiter.handle(id).ok()) {
             while charge_spendable(&handle) {}
         }
         served.limiter.with_ledger(|ledger, now| ledger.handle_unknown_usage(now));
+
         let running = WindowLength::MINUTE.window_at(served.limiter.now());
         self.no_callers_before.store(running.end().unix_ms(), Ordering::Relaxed);
     }
@@ -279,17 +295,20 @@ impl Book {
         worker: u64,
         refuse: impl FnOnce(Option<(&Candidate<'_>, Rejection<'_>)>) -> Reply,
     ) -> Reply {
-        let (levels, call) = (self.candidates(request), request.call());
+        let levels = self.candidates(request);
+        let call = request.call();
         let is_sole_option = request.waits && levels.iter().flatten().count() == 1;
         let mut selector = Selector::new(levels.iter(), request.for_selector(&call), None).sole_option(is_sole_option);
         if let Some(callers) = callers {
             selector = selector.with_callers(callers);
         }
         selector = selector.after_burst(request.waited_for_caller).after(request.waited, !request.waited.is_zero());
+
         let granted = match selector.next().await {
             None if request.waits => selector.wait().await,
             granted => granted,
         };
+
         match granted {
             Some(granted) => self.granted(granted, request, worker),
             None if request.is_probe => Reply::Room(Vec::new()),
@@ -303,6 +322,7 @@ impl Book {
         if Arc::ptr_eq(&granted.candidate.deployment, &self.unlimited) {
             return Reply::Granted { id: 0, deployment, until: f64::MAX, slot: None };
         }
+
         let asked = ReservationContext::new(&granted, request);
         let until = asked.until(granted.permit.reserved_at());
         match self.insert_charge(asked.charge(granted.permit, &self.observer), Some(asked), None, worker) {
@@ -317,7 +337,11 @@ impl Book {
     /// Returns the rejection for all per-caller reservations, if they are blocked. [`Book::forfeit`] blocks them for
     /// the rest of the minute in which a crashed worker's usage was lost.
     pub(super) fn callers_blocked(&self) -> Option<Refusal> {
-        let until = Some(self.no_callers_before.load(Ordering::Relaxed)).filter(|until| *until > 0)?;
+        let until = self.no_callers_before.load(Ordering::Relaxed);
+        if until == 0 {
+            return None;
+        }
+
         let barred = until.saturating_sub(self.limiter().now().unix_ms());
         let why = "caller usage for this minute is unknown, because the worker that ran this pod's limiter has died";
         (barred > 0).then(|| Refusal::blocked(why, Duration::from_millis(barred)))
@@ -325,8 +349,10 @@ impl Book {
 
     /// Returns the deployments that would admit the request now. If there are none, rejects it unless it may be queued.
     pub(crate) async fn with_capacity_for(&self, request: Request) -> Reply {
-        let (levels, call) = (self.candidates(&request), request.call());
+        let levels = self.candidates(&request);
+        let call = request.call();
         let mut selector = Selector::new(levels.iter(), request.for_selector(&call), None);
+
         let mut room = Vec::new();
         for level in &levels {
             for candidate in level {
@@ -336,20 +362,25 @@ impl Book {
                 }
             }
         }
+
         let is_full = room.is_empty() && levels.iter().any(|level| !level.is_empty());
         if is_full && !request.waits { refusal(selector.rejection()) } else { Reply::Room(room) }
     }
 
     /// Reserves an amount for a Python `Limiter`.
     pub(super) async fn reserve_cost(&self, target: Target, cost: Cost, waits: bool, worker: u64) -> Reply {
-        if let Some(refusal) = self.callers_blocked().filter(|_| matches!(target, Target::Caller(..))) {
+        if let Some(refusal) = self.callers_blocked()
+            && matches!(target, Target::Caller(..))
+        {
             return Reply::Refused(refusal);
         }
+
         let decision = match target.find(&self.limiter()) {
             Ok(source) if waits => source.acquire(cost).await,
             Ok(source) => source.try_acquire(cost),
             Err(why) => return Reply::Wrong(why),
         };
+
         let reserved = |held| self.reserved(Admitted { held, until: None, slot: None, feedback: None }, worker);
         decision.map_or_else(|refusal| Reply::Refused(*refusal), reserved)
     }
@@ -373,9 +404,16 @@ impl Book {
         // The worker may send its request as soon as it has the reply.
         held.start();
         let waited = held.waited();
-        let (context, snapshot) = feedback.map_or((None, None), |it| (Some(it.asked), it.snapshot));
+
+        let (context, snapshot) = match feedback {
+            Some(feedback) => (Some(feedback.asked), feedback.snapshot),
+            None => (None, None),
+        };
         match self.insert(Open { held, context, payment: None, snapshot, worker, expires: None }) {
-            Some(id) => Reply::Reserved { id, waited, until, slot: slot.map(|it| self.slot_table.hold(it, worker)) },
+            Some(id) => {
+                let slot = slot.map(|slot| self.slot_table.hold(slot, worker));
+                Reply::Reserved { id, waited, until, slot }
+            }
             None => Reply::Wrong(WORKER_EXITED.to_owned()),
         }
     }
@@ -407,16 +445,20 @@ impl Book {
     /// Stores a reservation until it is settled, and returns its id. If the worker exited while the request was queued,
     /// drops the reservation and returns `None`.
     fn insert(&self, new: Open) -> Option<u64> {
-        let (id, now) = (self.next.fetch_add(1, Ordering::Relaxed), Instant::now());
+        let id = self.next.fetch_add(1, Ordering::Relaxed);
+        let now = Instant::now();
+
         let mut open = self.all_open();
         if !open.workers.contains(&new.worker) {
             return None;
         }
-        while let Some(oldest) =
-            open.reservations.first_entry().filter(|it| it.get().expires.is_some_and(|at| at < now))
+
+        while let Some(oldest) = open.reservations.first_entry()
+            && oldest.get().expires.is_some_and(|at| at < now)
         {
             oldest.remove().held.end(End::Keep);
         }
+
         open.reservations.insert(id, new);
         Some(id)
     }
@@ -427,16 +469,19 @@ impl Book {
     pub(crate) async fn renew_late(&self, id: u64) {
         let found = self.all_open().reservations.get(&id).and_then(|open| open.context.clone());
         let Some(asked) = found else { return };
+
         self.late_renewals.fetch_add(1, Ordering::Relaxed);
         let permit = match asked.try_reserve(asked.claim) {
             Ok(permit) => Ok(permit),
             Err(_) => asked.reserve().await,
         };
+
         // If the full amount is not available, reserve one token. An empty reservation would leave nothing to charge
         // the actual usage to at settlement.
         let minimal = Claim::prompt_and_output(1, 1).with(Unit::Tokens, 1);
         let Ok(permit) = permit.or_else(|_| asked.try_reserve(minimal)) else { return };
         let charge = asked.charge(permit, &self.observer);
+
         let mut open = self.all_open();
         // If the reservation was settled meanwhile, the new charge is dropped; otherwise the old one is. Dropping
         // refunds it.
@@ -448,20 +493,29 @@ impl Book {
 
     fn is_wildcard(&self, id: &str) -> bool {
         let served = self.configured.read().ignore_poison();
-        served.deployments.get(id).is_some_and(|(declared, _)| declared.model_ids.iter().any(|it| it.contains('*')))
+        let Some((declared, _)) = served.deployments.get(id) else { return false };
+        declared.model_ids.iter().any(|model| model.contains('*'))
     }
 
     /// Learns the provider's current limits from a response's rate limit headers.
     pub(crate) fn learn_from_headers(&self, id: u64, headers: &BTreeMap<String, String>, refusal: Option<&str>) {
         let found = self.all_open().reservations.get(&id).and_then(|open| Some((open.context.clone()?, open.snapshot)));
-        let found = found.filter(|(asked, _)| asked.prompts.shows_limits(refusal.is_none()));
+        let Some((asked, mark)) = found else { return };
+        if !asked.prompts.shows_limits(refusal.is_none()) {
+            return;
+        }
         // A response from behind a wildcard describes one of many models, so it must not lower their shared limit.
-        let Some((asked, mark)) = found.filter(|(it, _)| !self.is_wildcard(it.handle.deployment())) else { return };
+        if self.is_wildcard(asked.handle.deployment()) {
+            return;
+        }
+
         let headers = headers.iter().filter_map(|(name, value)| Some((name.parse().ok()?, value.parse().ok()?)));
         let headers = headers.collect();
         let profile = asked.deployment.profile;
         let shortage = profile.learn_from(asked.caller, &asked.handle, mark, (&headers, refusal), asked.estimate());
-        if let Some(shortage) = shortage.filter(|shortage| shortage.unconfirmed.is_none()) {
+        if let Some(shortage) = shortage
+            && shortage.unconfirmed.is_none()
+        {
             asked.handle.pause(shortage.until);
         }
     }
@@ -470,12 +524,15 @@ impl Book {
     /// ran the limiter earlier.
     pub(crate) fn settle(&self, id: u64, end: End) {
         let open = self.all_open().reservations.remove(&id);
-        open.into_iter().for_each(|open| open.held.end(end));
+        if let Some(open) = open {
+            open.held.end(end);
+        }
     }
 
     /// Settles a caller's reservation for a stream that has ended early.
     pub(super) fn settle_stopped(&self, id: u64, stream: StoppedStream) {
         let Some(mut open) = self.all_open().reservations.remove(&id) else { return };
+
         let outcome = match (&mut open.held, &open.payment) {
             (Held::Request(charge), Some(payment)) if !payment.is_strict => {
                 *charge.observation() = Observation::of_unfinished_stream(stream.text_bytes, stream.prompt);
@@ -483,19 +540,24 @@ impl Book {
             }
             _ => Outcome::Unreported,
         };
+
         open.held.end(End::Outcome(outcome));
     }
 
     /// Unregisters a disconnected worker. Its open reservations stay charged, and its queued requests reserve nothing.
     pub(crate) fn abandon(&self, worker: u64) {
         self.configured.write().ignore_poison().by_worker.remove(&worker);
+
         let mut open = self.all_open();
         open.workers.remove(&worker);
         let of_worker = open.reservations.iter().filter(|(_, open)| open.worker == worker);
         let gone: Vec<u64> = of_worker.map(|(id, _)| *id).collect();
         let gone: Vec<Open> = gone.iter().filter_map(|id| open.reservations.remove(id)).collect();
         drop(open);
-        gone.into_iter().for_each(|open| open.held.end(End::Keep));
+
+        for open in gone {
+            open.held.end(End::Keep);
+        }
     }
 
     /// Returns how many requests were sent too late for the window in which they were reserved.

@@ -51,10 +51,15 @@ pub(super) struct ReservationContext {
 
 impl ReservationContext {
     pub(super) fn new(granted: &selector::Granted<'_, Candidate<'_>>, request: &Request) -> Self {
-        let (deployment, handle) = (Arc::clone(&granted.candidate.deployment), granted.handle.clone());
         let hasher = BuildHasherDefault::<DefaultHasher>::default();
-        let (claim, caller) = (granted.permit.claim(), request.caller.as_ref().map(|caller| hasher.hash_one(caller)));
-        Self { deployment, handle, call: request.call(), prompts: request.prompts, claim, caller }
+        Self {
+            deployment: Arc::clone(&granted.candidate.deployment),
+            handle: granted.handle.clone(),
+            call: request.call(),
+            prompts: request.prompts,
+            claim: granted.permit.claim(),
+            caller: request.caller.as_ref().map(|caller| hasher.hash_one(caller)),
+        }
     }
 
     /// Returns the send deadline, in Unix seconds, for a reservation made at `at`. A request sent by then is charged to
@@ -92,14 +97,15 @@ impl ReservationContext {
 
 impl Request {
     pub(super) fn call(&self) -> Call {
-        let (prompt, cap) = (self.prompts.by(Tokenizer::Bytes), self.cap);
+        let prompt = self.prompts.by(Tokenizer::Bytes);
         let choices = self.choices.max(1);
-        Call { model: String::new(), prompt, cap, choices, body: bytes::Bytes::new(), hide_usage: false }
+        Call { model: String::new(), prompt, cap: self.cap, choices, body: bytes::Bytes::new(), hide_usage: false }
     }
 
     /// Converts to the selector's request type. `call` is the result of [`Request::call`].
     pub(super) fn for_selector<'a>(&'a self, call: &'a Call) -> selector::Request<'a> {
-        let (class, caller) = (self.class.as_deref(), self.caller.as_deref().map(str::as_bytes));
+        let class = self.class.as_deref();
+        let caller = self.caller.as_deref().map(str::as_bytes);
         selector::Request { call, prompts: &self.prompts, class, caller, sender: 0, account: 0, gateway_headers: None }
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! Every error names the deployment and the field.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quotum::layer::Tokenizer;
@@ -9,6 +10,7 @@ use quotum::layer::admission::deployment::{Deployment, Settings};
 use quotum::ledger::{WindowKind, WindowLength, Zone};
 use quotum::pod::terms::{Terms, class_weights};
 use quotum::{Builder, Handle, Quota, Unit};
+use serde_json::Value;
 
 use super::message::Declared;
 use crate::limits::LIMITS;
@@ -18,20 +20,73 @@ use crate::limits::LIMITS;
 /// and more under load.
 const EDGE: Duration = Duration::from_millis(250);
 
+/// Parses a JSON list of deployments.
+///
+/// # Errors
+/// If an entry is malformed. The message names the deployment.
+pub(super) fn parse(deployments: &str) -> Result<Vec<Declared>, String> {
+    let written: Vec<Value> = serde_json::from_str(deployments).map_err(|error| error.to_string())?;
+    let read = |written: Value| {
+        let id = written["id"].as_str().unwrap_or_default().to_owned();
+        serde_json::from_value(written).map_err(|error| format!("deployment {id:?}: {error}"))
+    };
+    let mut all = written.into_iter().map(read).collect::<Result<Vec<Declared>, _>>()?;
+
+    let mut limits: BTreeMap<String, SharedLimit> = BTreeMap::new();
+    let mut names = Vec::new();
+    for one in &mut all {
+        // Ignore invalid `model_info.quotum` settings here. They are reported when the deployment is added to a
+        // limiter.
+        let terms = one.read_terms().unwrap_or_default();
+        one.tokenizer = terms.metering(Tokenizer::of_model(&one.model)).tokenizer;
+        one.burst_wait = terms.burst_wait();
+
+        let name = terms.limit_id().unwrap_or(&one.id).to_owned();
+        let limit = limits.entry(name.clone()).or_default();
+        limit.pairs_buckets = limit.pairs_buckets || terms.pairs_buckets();
+        limit.longest_edge = terms.edge().unwrap_or_default().max(limit.longest_edge);
+        names.push(name);
+    }
+
+    for (one, name) in all.iter_mut().zip(names) {
+        let limit = limits.get(&name).copied().unwrap_or_default();
+        one.shares_paired_buckets = limit.pairs_buckets;
+        one.longest_edge = limit.longest_edge;
+    }
+    Ok(all)
+}
+
+/// The settings that all deployments with the same limit must have in common.
+#[derive(Clone, Copy, Default)]
+struct SharedLimit {
+    pairs_buckets: bool,
+    longest_edge: Duration,
+}
+
+/// A per-minute limit, and the name of its setting.
+struct PerMinute {
+    name: &'static str,
+    unit: Unit,
+    amount: u64,
+}
+
 impl Declared {
     /// Adds the deployment to a limiter's builder. All its settings are validated here, because a later failure would
     /// leave a reconfiguration half applied.
     pub(super) fn add_to(&self, builder: Builder) -> Result<Builder, String> {
-        let (terms, classes) = (self.read_terms()?, self.classes()?);
+        let terms = self.read_terms()?;
+        let classes = self.classes()?;
         let quotas = self.quotas(&terms)?;
         let policy = terms.policy(&quotas, EDGE).map_err(|problem| self.error_message(problem))?;
-        let builder = builder.deployment_with(&self.id, quotas, policy);
-        let slots = self.max_parallel_requests.into_iter();
-        let builder = slots.fold(builder, |builder, limit| builder.max_parallel_requests(&self.id, limit));
-        Ok(match classes.is_empty() {
-            true => builder,
-            false => builder.classes(&self.id, classes.iter().map(|(class, weight)| (class, *weight))),
-        })
+
+        let mut builder = builder.deployment_with(&self.id, quotas, policy);
+        if let Some(limit) = self.max_parallel_requests {
+            builder = builder.max_parallel_requests(&self.id, limit);
+        }
+        if !classes.is_empty() {
+            builder = builder.classes(&self.id, classes.iter().map(|(class, weight)| (class, *weight)));
+        }
+        Ok(builder)
     }
 
     /// Builds the deployment's runtime state from its limiter `handle`. After a reconfiguration, it keeps the usage
@@ -54,21 +109,25 @@ impl Declared {
         })
     }
 
-    fn per_minute(&self) -> impl Iterator<Item = (&'static str, Unit, u64)> {
+    fn per_minute(&self) -> impl Iterator<Item = PerMinute> {
         let amounts = [self.tpm, self.rpm, self.itpm, self.otpm];
-        LIMITS.into_iter().zip(amounts).filter_map(|((name, unit), amount)| Some((name, unit, amount?)))
+        LIMITS
+            .into_iter()
+            .zip(amounts)
+            .filter_map(|((name, unit), amount)| Some(PerMinute { name, unit, amount: amount? }))
     }
 
     fn classes(&self) -> Result<Vec<(String, u32)>, String> {
-        let limits: Vec<_> = self.per_minute().map(|(_, unit, amount)| (unit, amount)).collect();
+        let limits: Vec<_> = self.per_minute().map(|limit| (limit.unit, limit.amount)).collect();
         class_weights(&self.priorities, &limits).map_err(|problem| self.error_message(problem))
     }
 
     pub(super) fn quotas(&self, terms: &Terms) -> Result<Vec<Quota>, String> {
-        let quota = |(name, unit, amount)| {
+        let quota = |PerMinute { name, unit, amount }| {
             terms.quota(unit, amount).map_err(|why| self.error_message(format!("{name}: {why}")))
         };
         let mut quotas = self.per_minute().map(quota).chain(self.daily()).collect::<Result<Vec<_>, String>>()?;
+
         if self.shares_paired_buckets || terms.pairs_buckets() {
             quotas.extend(Terms::paired_buckets(&quotas, self.longest_edge));
         }

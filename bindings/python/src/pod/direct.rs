@@ -39,18 +39,26 @@ impl Limits {
                      limits. Pass it to Limiter.callers()"
                 ));
             }
-            let builder = builder.deployment_with(id, quotas.iter().filter_map(Quota::count), policy);
-            let builder =
-                max_parallel_requests.iter().fold(builder, |builder, n| builder.max_parallel_requests(id, *n));
-            let builder =
-                guarantees.iter().fold(builder, |builder, (class, percent)| builder.guarantee(id, class, *percent));
-            let weights = classes.iter().map(|(class, weight)| (class, *weight));
-            Ok(if classes.is_empty() { builder } else { builder.classes(id, weights) })
+
+            let mut builder = builder.deployment_with(id, quotas.iter().filter_map(Quota::count), policy);
+            if let Some(limit) = max_parallel_requests {
+                builder = builder.max_parallel_requests(id, *limit);
+            }
+            for (class, percent) in guarantees {
+                builder = builder.guarantee(id, class, *percent);
+            }
+            if !classes.is_empty() {
+                builder = builder.classes(id, classes.iter().map(|(class, weight)| (class, *weight)));
+            }
+            Ok(builder)
         })
     }
 
     pub(super) fn register(&self, limiter: &Limiter) -> Result<(), String> {
-        self.templates.iter().try_for_each(|template| template.find(limiter).map(drop))
+        for template in &self.templates {
+            template.find(limiter)?;
+        }
+        Ok(())
     }
 
     /// Adds a per-caller limit, unless an existing one differs only in its amounts. Returns whether it was added.
@@ -59,8 +67,11 @@ impl Limits {
         let is_same = |known: &Template| {
             known.each == template.each && known.quotas.iter().map(shape).eq(template.quotas.iter().map(shape))
         };
+
         let is_new = !self.templates.iter().any(is_same);
-        self.templates.extend(is_new.then(|| template.clone()));
+        if is_new {
+            self.templates.push(template.clone());
+        }
         is_new
     }
 
@@ -185,6 +196,7 @@ fn settle(mut charge: Charge, outcome: Outcome) {
     if outcome != Outcome::Unsent {
         charge.start();
     }
+
     match outcome {
         Outcome::Used { prompt, cached, completion, total } => {
             let report = if [prompt, cached, completion, total].iter().all(|count| *count <= MAX_TOKENS) {

@@ -9,10 +9,11 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::admin::Owner;
 use super::book::Book;
+use super::direct;
 use super::feedback::{Head, PAUSE_WAIT};
 use super::message::{Call, OWNER_WORKER, Refusal, Reply, WorkerRequest};
+use super::shared::{LEFT, OWNER_TIMEOUT, Role, Shared};
 use super::slots::ROUND_TRIP;
-use super::{LEFT, OWNER_TIMEOUT, Role, Shared, direct};
 use crate::draining::unless_draining;
 use crate::poison::IgnorePoison;
 use crate::process::lock;
@@ -30,10 +31,10 @@ impl Shared {
 
     async fn deliver(self: &Arc<Self>, ask: WorkerRequest) -> Reply {
         let deadline = Instant::now() + OWNER_TIMEOUT;
-        let mut seats = self.role.subscribe();
+        let mut roles = self.role.subscribe();
         loop {
-            let seat = seats.borrow_and_update().clone();
-            let why = match seat {
+            let role = roles.borrow_and_update().clone();
+            let why = match role {
                 Role::Owner(book) => return self.check_limited(self.handle_request(&book, ask, OWNER_WORKER).await),
                 Role::Guest(link) => match timeout(self.reply_timeout(&ask), link.request(ask.clone())).await {
                     Ok(Some(reply)) => return self.check_limited(reply),
@@ -46,7 +47,9 @@ impl Shared {
                 },
                 Role::Disconnected(why) => why,
             };
-            if *why == *LEFT || !matches!(timeout_at(deadline, seats.changed()).await, Ok(Ok(()))) {
+
+            // Try again when this worker's role changes, unless it has left the pod for good.
+            if *why == *LEFT || !matches!(timeout_at(deadline, roles.changed()).await, Ok(Ok(()))) {
                 return Reply::Refused(Refusal::owner_unreachable(&why));
             }
         }
@@ -58,24 +61,25 @@ impl Shared {
             let wait = wait.or_else(|| Some(lock(self.direct.as_ref()?).longest_wait()));
             return REPLY_TIMEOUT.saturating_add(wait.unwrap_or_default().max(ROUND_TRIP));
         }
+
         if let Some(limits) = &self.direct {
             let in_burst = matches!(ask, WorkerRequest::Direct(Call::Meter(estimate)) if estimate.request.waits);
-            return REPLY_TIMEOUT.saturating_add(if in_burst {
-                BURST_WAIT + PAUSE_WAIT
-            } else {
-                lock(limits).longest_wait()
-            });
+            let wait = if in_burst { BURST_WAIT + PAUSE_WAIT } else { lock(limits).longest_wait() };
+            return REPLY_TIMEOUT.saturating_add(wait);
         }
+
         let (WorkerRequest::Reserve(request) | WorkerRequest::Room(request) | WorkerRequest::Pay { request, .. }) = ask
         else {
             return REPLY_TIMEOUT;
         };
+
         let declared = self.declared.lock().ignore_poison();
         let undeclared = request.undeclared_waits.values().flat_map(Terms::read).map(|terms| terms.burst_wait());
         // A caller's refunds are also waited for at deployments without any settings.
         let default = (request.paid.is_some() || matches!(ask, WorkerRequest::Pay { .. })).then_some(BURST_WAIT);
         let waits = declared.iter().map(|one| one.burst_wait).chain(undeclared).chain(default);
         let longest = if request.waits { waits.max().unwrap_or_default() } else { Duration::ZERO };
+
         let has_slots = declared.iter().any(|one| one.max_parallel_requests.is_some());
         let step = if has_slots { STEP_WAIT + ROUND_TRIP } else { STEP_WAIT };
         let fetches = step * request.levels.iter().flatten().count() as u32;
@@ -104,12 +108,15 @@ impl Shared {
             other => matches!(other, WorkerRequest::AcquireSlot { .. }),
         };
         slots.opened(needs_slot).await;
+
         match ask {
             WorkerRequest::Reserve(request) => book.reserve(request, worker).await,
             WorkerRequest::Pay { request, payers } => book.reserve_for_callers(request, payers, worker).await,
             WorkerRequest::Room(request) => book.with_capacity_for(request).await,
             WorkerRequest::Settle { id, end, unreserved, stopped } => {
-                unreserved.inspect(|usage| book.charge(usage));
+                if let Some(usage) = unreserved {
+                    book.charge(&usage);
+                }
                 match stopped {
                     Some(stream) => book.settle_stopped(id, stream),
                     None => book.settle(id, end),

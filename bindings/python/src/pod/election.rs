@@ -2,9 +2,10 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use pyo3::prelude::*;
 use quotum::cluster::{Cluster, ClusterConfig, JoinError};
 use quotum::ledger::{FirstWindow, LostPods};
 use quotum::pod::file::FileError;
@@ -19,21 +20,54 @@ use super::admin::{self, Owner};
 use super::book::Book;
 use super::message::{Call, RETRY_DELAY, Reply, WorkerRequest};
 use super::scratch::{Scratch, Worker};
-use super::{ERROR_RETRY_DELAY, Failure, LEFT, OWNER_TIMEOUT, Role, Shared, link, listener};
+use super::shared::{ERROR_RETRY_DELAY, Failure, LEFT, OWNER_TIMEOUT, Role, Shared};
+use super::{link, listener};
 use crate::process::lock;
-use crate::{platform, settings};
+use crate::{background, platform, settings};
 
 /// How long a busy gossip port is assumed to be held by a worker that is still exiting. After that, it is reported as
 /// an error.
 const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How long leaving the fleet may delay process exit.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Every started limiter, with the id of the process that started it, so that `leave_all` can stop them. Locked only
+/// with the GIL held.
+static STARTED: Mutex<Vec<(u32, Weak<Shared>)>> = Mutex::new(Vec::new());
+
+/// Makes every limiter of this process leave its pod, and waits for that.
+#[pyfunction]
+pub(crate) fn leave_all(py: Python<'_>) -> PyResult<()> {
+    let started = std::mem::take(&mut *lock(&STARTED));
+    let ours = started.iter().filter(|(pid, _)| *pid == std::process::id());
+    let leaving: Vec<_> = ours.filter_map(|(_, shared)| Some(shared.upgrade()?.leave(EXIT_TIMEOUT))).collect();
+
+    for left in leaving {
+        background::wait(py, left)?;
+    }
+    Ok(())
+}
+
 impl Shared {
+    /// Starts the background task that runs the pod's limiter, or connects to the worker that already does.
+    pub(super) fn start(self: &Arc<Self>, worker: Worker) -> PyResult<()> {
+        background::start_log();
+        background::runtime()?.spawn(self.clone().run(worker));
+
+        let mut started = lock(&STARTED);
+        started.retain(|(_, shared)| shared.strong_count() > 0);
+        started.push((std::process::id(), Arc::downgrade(self)));
+        Ok(())
+    }
+
     /// Runs the pod's limiter, or connects to the worker that does and tries to take over when that one exits. Returns
     /// when this worker leaves.
-    pub(super) async fn run(self: Arc<Self>, worker: Worker) {
+    async fn run(self: Arc<Self>, worker: Worker) {
         let wants_scratch = (self.direct.is_some() || self.takes_over()) && self.settings.state_dir.is_none();
         let scratch = wants_scratch.then(|| Scratch::open(self.identity, &worker)).flatten();
         let state_dir = self.settings.state_dir.as_deref().or(scratch.as_ref().map(Scratch::path));
+
         let mut history = History::default();
         let mut logged = String::new();
         let mut in_time = true;
@@ -47,6 +81,7 @@ impl Shared {
                     Err(RoleError::Persistent(Failure::System(format!("cannot bind the pod's local socket: {error}"))))
                 }
             };
+
             let pause = match outcome {
                 Ok(()) => continue,
                 Err(RoleError::Transient(why)) => {
@@ -67,6 +102,7 @@ impl Shared {
             };
             self.until_stopped(sleep(pause)).await;
         }
+
         // A limiter that has left a fleet stays in place, because it rejects requests by itself and can still report
         // its quota status. In all other cases, disconnect.
         if self.settings.is_alone() || !matches!(self.role(), Role::Owner(_)) {
@@ -97,15 +133,21 @@ impl Shared {
         self.role.send_replace(Role::Disconnected(why.into()));
     }
 
-    fn set_role(&self, seat: Role) {
-        self.switch_owner(seat);
+    fn set_role(&self, role: Role) {
+        self.switch_owner(role);
         self.report_first(Ok(()));
     }
 
     /// Records the result of an attempt to run the pod's limiter or connect to it, if this was the first attempt.
     /// Returns whether it was.
     fn report_first(&self, result: Result<(), Failure>) -> bool {
-        self.first.send_if_modified(|first| first.is_none() && first.replace(result).is_none())
+        self.first.send_if_modified(|first| {
+            let is_first = first.is_none();
+            if is_first {
+                *first = Some(result);
+            }
+            is_first
+        })
     }
 
     /// Returns the name of the pod's socket.
@@ -114,9 +156,15 @@ impl Shared {
     }
 
     fn open_book(&self, state_dir: Option<&Path>) -> Result<Book, String> {
-        let builder = state_dir.into_iter().fold(settings::builder()?, quotum::Builder::state_dir);
-        let builder = self.settings.preset.into_iter().fold(builder, quotum::Builder::preset);
+        let mut builder = settings::builder()?;
+        if let Some(state_dir) = state_dir {
+            builder = builder.state_dir(state_dir);
+        }
+        if let Some(preset) = self.settings.preset {
+            builder = builder.preset(preset);
+        }
         let builder = builder.node(&self.settings.config.node);
+
         match &self.direct {
             Some(limits) => Book::direct(builder, lock(limits).clone(), self.telemetry.clone()),
             None => Book::new(builder, &self.declared(), self.telemetry.clone())
@@ -135,19 +183,23 @@ impl Shared {
         history: &mut History,
     ) -> Result<bool, RoleError> {
         let book = Arc::new(self.open_book(state_dir).map_err(|why| history.blocked(Failure::Setting(why)))?);
+
         // When taking over from another worker without saved state, there is no record of how much quota that worker
         // spent. A takeover accepts that such usage is spent again.
         let is_unknown = history.was_guest && state_dir.is_none() && !self.takes_over();
+
         // If the port is busy, `admin::serve` retries and reports it.
         let admin_port = match self.settings.admin {
             Some(at) => TcpListener::bind(at).await.ok(),
             None => None,
         };
+
         if let Some(lost_pods) = self.settings.lost_pods {
             book.limiter().set_lost_pods(lost_pods);
         }
         self.settings.choices().log_warnings(self.settings.preset);
         quotum::pod::variables::log_unknown();
+
         if self.settings.is_alone() {
             alone::apply_first_window(&book.limiter(), self.settings.config.first_window);
             if !history.was_guest {
@@ -164,11 +216,13 @@ impl Shared {
             if is_unknown {
                 config.first_window = FirstWindow::Wait;
             }
-            let (limiter, key_file) = (book.limiter(), self.settings.key_file.clone());
+            let limiter = book.limiter();
+            let key_file = self.settings.key_file.clone();
             if self.direct.is_none() {
                 // LiteLLM may load a model with a daily limit from its database after the pod has joined.
                 limiter.with_ledger(|ledger, _| ledger.expect_daily_limits());
             }
+
             let joined =
                 self.until_stopped(join(&limiter, config, admin_port.as_ref(), key_file, &self.telemetry)).await;
             *lock(&self.cluster) = joined.transpose().map_err(|error| {
@@ -180,6 +234,7 @@ impl Shared {
                 }
             })?;
         }
+
         if history.was_guest {
             book.slot_table().expect_reclaims();
         }
@@ -195,6 +250,7 @@ impl Shared {
             () = stopped => {}
             () = self.serve(&listener, admin_port, &book) => {}
         }
+
         let cluster = lock(&self.cluster).take();
         let within = self.stop.borrow().unwrap_or_default();
         let in_time = match cluster {
@@ -205,6 +261,7 @@ impl Shared {
                 true
             }
         };
+
         book.close();
         Ok(in_time)
     }
@@ -236,11 +293,13 @@ impl Shared {
         let stream = stream.map_err(|error| {
             RoleError::Transient(format!("cannot connect to the worker that runs the limiter: {error}"))
         })?;
+
         if !listener::is_same_user(&stream) {
             let why =
                 "another user's process has bound this pod's local socket name. Stop that process, or set QUOTUM_NODE";
             return Err(RoleError::Persistent(Failure::System(why.to_owned())));
         }
+
         let (link, gone) = link::open(stream);
         let declare = match &self.direct {
             Some(limits) => WorkerRequest::Direct(Call::Declare(lock(limits).clone())),
@@ -254,6 +313,7 @@ impl Shared {
                 return Err(RoleError::Transient("the worker that runs the limiter is not responding".to_owned()));
             }
         }
+
         *history = History { was_guest: true, blocked_since: None };
         self.set_role(Role::Guest(link.clone()));
         if self.until_stopped(gone).await.is_none() {

@@ -42,13 +42,16 @@ impl Feedback {
         if !prompts.shows_limits(response.status().is_success()) {
             return;
         }
+
         let headers = head.headers.iter().filter_map(|(name, value)| Some((name.parse().ok()?, value.parse().ok()?)));
         *response.headers_mut() = headers.collect();
         let refusal = head.refusal.as_deref();
         retry_after::copy_from_body(&mut response, refusal.unwrap_or_default());
+
         let guessed =
             deployment.profile.learn(handle, self.snapshot, response.headers(), refusal, self.asked.estimate());
-        if let Some(until) = retry_after::of(&response).map(|delay| handle.now().plus(delay)).or(guessed) {
+        let requested = retry_after::of(&response).map(|delay| handle.now().plus(delay));
+        if let Some(until) = requested.or(guessed) {
             handle.pause(until);
         }
     }

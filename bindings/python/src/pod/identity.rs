@@ -38,11 +38,13 @@ pub(crate) struct Membership {
 impl Membership {
     /// `starter` is the process that started this one with `multiprocessing`.
     pub(crate) fn new(settings: Settings, limits: &Limits, starter: Option<u32>) -> Self {
-        let (fleet, pid) = (settings.fleet_identity(), std::process::id());
+        let fleet = settings.fleet_identity();
+        let pid = std::process::id();
         // With `forkserver`, the starter is the parent's parent.
         let parent = starter.unwrap_or_else(std::os::unix::process::parent_id);
         let is_worker = starter.is_some() || platform::process(pid).is_some_and(|own| own.is_fork);
         let mut worker = Worker { server: is_worker.then(|| Server::running(parent)).flatten(), registration: None };
+
         let with_pods = || format!("the pods of the cluster {:?} that its seeds list", settings.config.cluster);
         let mut is_repeated = false;
         let (identity, shared_with) = match (settings.is_alone(), &settings.state_dir) {
@@ -63,9 +65,13 @@ impl Membership {
                 let number = next_number(&children_of(parent));
                 let registration = Registration { limits: hash(&format!("{fleet}\0{deployments}")), number };
                 worker.registration = Some(registration);
-                let [siblings, children] = [parent, pid].map(|of| hash(&format!("{}\0{number}", children_of(of))));
+
+                let pod_of_children = |parent| hash(&format!("{}\0{number}", children_of(parent)));
+                let siblings = pod_of_children(parent);
+                let children = pod_of_children(pid);
                 let inherited = inherited(registration);
                 is_repeated = number > 1 && inherited.is_none();
+
                 if let Some((ancestor, identity)) = inherited {
                     worker.server = None;
                     (identity, format!("process {ancestor}, which started it, and that process's descendants"))
@@ -77,6 +83,7 @@ impl Membership {
                 }
             }
         };
+
         Self { settings, identity, worker, shared_with, is_repeated }
     }
 }
@@ -113,7 +120,7 @@ fn next_number(identity: &str) -> u64 {
 /// order. Further ones, such as one for each task of a pool, use the ancestor's last.
 fn inherited(own: Registration) -> Option<(u32, u64)> {
     let registered = scratch::registered(own.limits);
-    let lineage = std::iter::successors(platform::process(std::process::id()), |it| platform::process(it.parent));
+    let lineage = std::iter::successors(platform::process(std::process::id()), |child| platform::process(child.parent));
     lineage.skip(1).take(MAX_ANCESTORS).find_map(|Process { pid, started, .. }| {
         let pods = registered.get(&(pid, started))?.values();
         Some((pid, *pods.take(own.number as usize).next_back()?))

@@ -19,6 +19,7 @@ fn write(value: &Bound<'_, PyAny>, depth: usize, json: &mut Vec<u8>) -> PyResult
     if depth > MAX_DEPTH {
         return Err(PyValueError::new_err("the request is too deeply nested"));
     }
+
     if let Ok(fields) = value.cast::<PyDict>() {
         json.push(b'{');
         // PyO3 panics if a dictionary changes during its iteration, and `str` can run any code.
@@ -55,6 +56,7 @@ fn write_text(value: &Bound<'_, PyAny>, json: &mut Vec<u8>) -> PyResult<()> {
     if let Ok(text) = text.to_str() {
         return write_scalar(text, json);
     }
+
     // Half of a surrogate pair, which only JSON can carry, counts as the character that replaces it.
     let replaced = text.call_method1("encode", ("utf-8", "replace"))?;
     write_scalar(String::from_utf8_lossy(replaced.cast::<PyBytes>()?.as_bytes()), json)

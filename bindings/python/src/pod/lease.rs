@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::message::{OWNER_WORKER, Reply, SlotTarget, WorkerRequest};
-use super::{Role, Shared};
+use super::shared::{Role, Shared};
 use crate::process::lock;
 
 /// A slot that the owner holds for this worker. Dropping it releases the slot.

@@ -67,6 +67,7 @@ const MAX_PENDING: usize = 10_000;
 pub(super) fn open(stream: UnixStream) -> (Link, impl Future<Output = ()>) {
     let (requests, mut unwritten) = mpsc::unbounded_channel::<Numbered<WorkerRequest>>();
     let link = Link { requests, waiting: Arc::new(Mutex::new(Some(BTreeMap::new()))), next: Arc::default() };
+
     let (reader, mut writer) = stream.into_split();
     let writing = tokio::spawn(async move {
         while let Some(ask) = unwritten.recv().await {
@@ -75,6 +76,7 @@ pub(super) fn open(stream: UnixStream) -> (Link, impl Future<Output = ()>) {
             }
         }
     });
+
     let waiting = link.waiting.clone();
     let requests = link.requests.downgrade();
     let reading = tokio::spawn(async move {
@@ -91,6 +93,7 @@ pub(super) fn open(stream: UnixStream) -> (Link, impl Future<Output = ()>) {
         // Dropping the reply channels fails all pending requests.
         waiting.lock().ignore_poison().take();
     });
+
     (link, async move { drop(reading.await) })
 }
 
@@ -110,6 +113,7 @@ impl Link {
             }
             waiting.insert(number, waiter);
         }
+
         self.requests.send(Numbered { number, body: ask }).ok()?;
         let _cancel = CancelGuard { link: self, number };
         reply.await.ok()?.reply.take()

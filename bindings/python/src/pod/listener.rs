@@ -13,11 +13,11 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
-use super::Shared;
 use super::book::Book;
 use super::message::Call;
 use super::message::RETRY_DELAY;
 use super::message::{Numbered, Reply, WorkerRequest};
+use super::shared::Shared;
 
 /// Maximum number of unwritten replies per worker. A full queue applies backpressure to its requests.
 const MAX_QUEUED_REPLIES: usize = 1_024;
@@ -39,6 +39,7 @@ pub(super) async fn serve(listener: &UnixListener, shared: Arc<Shared>, book: Ar
                 Err(_) => tokio::time::sleep(RETRY_DELAY).await,
             }
         };
+
         while connections.try_join_next().is_some() {}
         if is_same_user(&stream) {
             let (reader, writer) = stream.into_split();
@@ -58,6 +59,7 @@ async fn read_requests(
 ) {
     shared.workers.fetch_add(1, Ordering::Relaxed);
     book.add_worker(worker);
+
     let mut lines = BufReader::new(reader).lines();
     let mut waiting = JoinSet::new();
     // Dropping a waiting request's entry cancels it.
@@ -66,6 +68,7 @@ async fn read_requests(
         while let Some(Ok(number)) = waiting.try_join_next() {
             cancels.remove(&number);
         }
+
         // An unparsable message comes from another version. Disconnect, so that the worker does not assume it was
         // handled.
         let Ok(Numbered { number, body }) = serde_json::from_str::<Numbered<WorkerRequest>>(&line) else { break };
@@ -73,6 +76,7 @@ async fn read_requests(
             cancels.remove(&number);
             continue;
         }
+
         let may_wait = matches!(
             body,
             WorkerRequest::Reserve(_)
@@ -82,6 +86,7 @@ async fn read_requests(
                 | WorkerRequest::AcquireSlot { .. }
                 | WorkerRequest::Direct(Call::Reserve { waits: true, .. } | Call::Meter(_))
         );
+
         let shared = shared.clone();
         let book = book.clone();
         let replies = replies.clone();
@@ -96,6 +101,7 @@ async fn read_requests(
             let _ = replies.send(Numbered { number, body }).await;
             number
         };
+
         if may_wait {
             cancels.insert(number, cancel);
             waiting.spawn(respond);
@@ -105,6 +111,7 @@ async fn read_requests(
             respond.await;
         }
     }
+
     book.abandon(worker);
     shared.workers.fetch_sub(1, Ordering::Relaxed);
     waiting.shutdown().await;

@@ -15,7 +15,7 @@ use super::message::Estimate;
 use super::message::SlotTarget;
 use super::message::{Call, End, Limits, Target};
 use super::message::{Reply, WorkerRequest};
-use super::{Failure, Role, Shared};
+use super::shared::{Failure, Role, Shared};
 use crate::denied::denied;
 use crate::process::lock;
 use crate::quota::Standing;
@@ -68,7 +68,9 @@ impl Member {
 
     /// Replaces this worker's limits, and sends them to the worker that runs the limiter if that is another one.
     pub(crate) fn declare(&self, limits: Limits) {
-        self.shared.direct.iter().for_each(|known| *lock(known) = limits.clone());
+        if let Some(known) = &self.shared.direct {
+            *lock(known) = limits.clone();
+        }
         if let Role::Guest(link) = self.shared.role() {
             link.send(WorkerRequest::Direct(Call::Declare(limits)));
         }
@@ -156,7 +158,7 @@ impl Remote {
 
 impl Drop for Remote {
     fn drop(&mut self) {
-        let (id, end) = (self.id, self.end);
+        let Self { id, end, .. } = *self;
         match self.member.shared.role() {
             Role::Owner(book) => book.settle(id, end),
             Role::Guest(link) => link.send(WorkerRequest::Settle { id, end, unreserved: None, stopped: None }),

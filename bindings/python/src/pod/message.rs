@@ -51,17 +51,17 @@ pub(crate) struct Declared {
     #[serde(default)]
     pub(crate) hint: Option<Trouble>,
     /// Whether any deployment that shares this limit also enforces its per-minute quotas as token buckets, as is done
-    /// for Azure. If so, all of them must. [`declared`] sets it.
+    /// for Azure. If so, all of them must. `declared::parse` sets it.
     #[serde(default)]
     pub(crate) shares_paired_buckets: bool,
     /// The longest `edge` of the deployments that share this limit. A request reserved within `edge` of a window's end
-    /// is also charged to the next window. [`declared`] sets it.
+    /// is also charged to the next window. `declared::parse` sets it.
     #[serde(default)]
     pub(crate) longest_edge: Duration,
-    /// The tokenizer of its prompts. [`declared`] sets it.
+    /// The tokenizer of its prompts. `declared::parse` sets it.
     #[serde(default)]
     pub(crate) tokenizer: Tokenizer,
-    /// The longest time that a request is queued for this deployment. [`declared`] sets it.
+    /// The longest time that a request is queued for this deployment. `declared::parse` sets it.
     #[serde(default)]
     pub(crate) burst_wait: Duration,
     /// LiteLLM's `priority_reservation` and `priority_reservation_settings`, under these names.
@@ -70,36 +70,6 @@ pub(crate) struct Declared {
     /// The deployment's quotum settings, from `model_info.quotum` in LiteLLM's config.
     #[serde(default)]
     pub(crate) terms: Value,
-}
-
-/// Parses a JSON list of deployments.
-///
-/// # Errors
-/// If an entry is malformed. The message names the deployment.
-pub(crate) fn declared(deployments: &str) -> Result<Vec<Declared>, String> {
-    let written: Vec<Value> = serde_json::from_str(deployments).map_err(|error| error.to_string())?;
-    let read = |written: Value| {
-        let id = written["id"].as_str().unwrap_or_default().to_owned();
-        serde_json::from_value(written).map_err(|error| format!("deployment {id:?}: {error}"))
-    };
-    let mut all = written.into_iter().map(read).collect::<Result<Vec<Declared>, _>>()?;
-    let mut limits: BTreeMap<String, (bool, Duration)> = BTreeMap::new();
-    let mut names = Vec::new();
-    for one in &mut all {
-        // Ignore invalid `model_info.quotum` settings here. They are reported when the deployment is added to a
-        // limiter.
-        let terms = one.read_terms().unwrap_or_default();
-        (one.tokenizer, one.burst_wait) =
-            (terms.metering(Tokenizer::of_model(&one.model)).tokenizer, terms.burst_wait());
-        let name = terms.limit_id().unwrap_or(&one.id).to_owned();
-        let (is_paired, edge) = limits.entry(name.clone()).or_default();
-        (*is_paired, *edge) = (*is_paired || terms.pairs_buckets(), terms.edge().unwrap_or_default().max(*edge));
-        names.push(name);
-    }
-    for (one, name) in all.iter_mut().zip(names) {
-        (one.shares_paired_buckets, one.longest_edge) = limits.get(&name).copied().unwrap_or_default();
-    }
-    Ok(all)
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]

@@ -70,10 +70,16 @@ impl Deployments {
             waits_in_burst: request.waits,
         };
         let deployment = self.find(limiter, &id, variant).map_err(Reply::Wrong)?;
+
         let handle = deployment.handle.clone();
         let obeys_pauses = variant.profile != Profile::none() && handle.policy().mode != Mode::Observe;
-        let pause = || handle.paused_until().filter(|_| obeys_pauses).map(|until| until.since(handle.now()));
-        let (levels, call) = ([[Candidate { id: &id, deployment }]], request.call());
+        let pause = || match handle.paused_until() {
+            Some(until) if obeys_pauses => Some(until.since(handle.now())),
+            _ => None,
+        };
+
+        let levels = [[Candidate { id: &id, deployment }]];
+        let call = request.call();
         let max_wait = if request.waits { PAUSE_WAIT } else { handle.policy().wait };
         let mut waited = Duration::ZERO;
         loop {
@@ -84,6 +90,7 @@ impl Deployments {
                 }
                 tokio::time::sleep(left + CLOCK_LAG).await;
             }
+
             // A written `wait` is one deadline for pauses and for quota.
             let earlier = if request.waits { Duration::ZERO } else { waited };
             let selector = Selector::new(levels.iter(), request.for_selector(&call), None);
@@ -95,6 +102,8 @@ impl Deployments {
                 let held = Held::Request(Box::new(asked.charge(granted.permit, &observer)));
                 return Ok(Admitted { held, until, slot: granted.slot, feedback: Feedback::new(asked) });
             }
+
+            // A pause began while the request was reserving, so it starts over.
             waited += selector.waited().saturating_sub(earlier);
             granted.permit.refund();
         }
@@ -105,6 +114,7 @@ impl Deployments {
         if let Some((_, known)) = all.get(id).into_iter().flatten().find(|(known, _)| *known == variant) {
             return Ok(known.clone());
         }
+
         let new = deployment(limiter, id, variant, None)?;
         all.entry(id.to_owned()).or_default().push((variant, new.clone()));
         Ok(new)

@@ -27,11 +27,13 @@ impl Book {
         if let Some(refusal) = self.callers_blocked() {
             return Reply::Refused(refusal);
         }
+
         let counts = payers.first().map_or(Counts::Total, |payer| payer.counts);
         let declared_output = payers.first().and_then(|payer| payer.output);
         // If the limit counts only input or only output tokens, do not reserve the other kind. The LiteLLM callback
         // also omits it when it settles.
-        let (mut call, mut prompts) = (request.call(), request.prompts);
+        let mut call = request.call();
+        let mut prompts = request.prompts;
         match counts {
             Counts::Input => call.cap = Some(0),
             Counts::Output if !prompts.are_only_counted() => {
@@ -40,15 +42,18 @@ impl Book {
             }
             Counts::Output | Counts::Total => {}
         }
+
         let found = payers.iter().map(|payer| payer.find(&limiter, &self.estimates)).collect::<Result<Vec<_>, _>>();
         let payers = match found {
             Ok(enforced) => Payers { enforced, ..Payers::default() },
             Err(why) => return Reply::Wrong(why),
         };
+
         let meters = self.meters(&request);
         let demand = Demand::new((&call, &prompts), meters.iter().map(|(meter, _)| &**meter));
         let demand = declared_output.map_or(demand, |output| demand.with_declared_output(output));
         let is_strict = meters.iter().any(|(_, is_strict)| *is_strict);
+
         // A probe that fails is repeated as a request, which must count once.
         let metrics: &dyn Metrics = if request.is_probe { &() } else { &*self.metrics };
         let mut callers = CallerAdmission::of(&payers, demand, Vec::new(), metrics);
@@ -60,15 +65,21 @@ impl Book {
                 callers.reserve(max).await.err().map(Rejection::Caller).map(refuse)
             }
         };
+
         let paid = callers.take_reservations();
         drop(callers);
-        refused.unwrap_or_else(|| {
-            // Attached afterwards, because a reserved bound would otherwise pass for a stopped stream's likely prompt.
-            let mut charge = Charge::of_callers(Vec::new(), self.observer.clone(), (&call, &prompts));
-            charge.attach_callers(paid);
-            self.insert_charge(charge, None, Some(Arc::new(Payment { payers, demand, is_strict })), worker)
-                .map_or_else(|| Reply::Wrong(WORKER_EXITED.to_owned()), |id| Reply::Paid { id })
-        })
+        if let Some(reply) = refused {
+            return reply;
+        }
+
+        // Attached afterwards, because a reserved bound would otherwise pass for a stopped stream's likely prompt.
+        let mut charge = Charge::of_callers(Vec::new(), self.observer.clone(), (&call, &prompts));
+        charge.attach_callers(paid);
+        let payment = Arc::new(Payment { payers, demand, is_strict });
+        match self.insert_charge(charge, None, Some(payment), worker) {
+            Some(id) => Reply::Paid { id },
+            None => Reply::Wrong(WORKER_EXITED.to_owned()),
+        }
     }
 
     /// Returns the meter of each deployment that may serve a request, and whether it has `reserve: bound`. Invalid
@@ -89,8 +100,12 @@ impl Book {
 
     /// Returns the deployments whose waits apply to a request. Invalid waits of an undeclared one are ignored.
     fn waiting_at(&self, request: &Request) -> Vec<Arc<Deployment>> {
+        if !request.waits {
+            return Vec::new();
+        }
+
         let undeclared = |id| unlimited(request.undeclared_waits.get(id)?.clone()).ok().map(Arc::new);
-        let candidates = self.candidates(request).into_iter().flatten().filter(|_| request.waits);
+        let candidates = self.candidates(request).into_iter().flatten();
         candidates.map(|candidate| undeclared(candidate.id).unwrap_or(candidate.deployment)).collect()
     }
 
@@ -99,10 +114,11 @@ impl Book {
         if request.waited.is_zero() {
             return None;
         }
+
         let deployments = self.waiting_at(request);
-        let wait = deployments.iter().map(|it| it.handle.policy().wait).max()?;
+        let wait = deployments.iter().map(|deployment| deployment.handle.policy().wait).max()?;
         let mut stand_in = unlimited(json!({ "wait": format!("{}ms", wait.as_millis()) })).ok()?;
-        stand_in.burst_wait = deployments.iter().map(|it| it.burst_wait).max()?;
+        stand_in.burst_wait = deployments.iter().map(|deployment| deployment.burst_wait).max()?;
         Some(Arc::new(stand_in))
     }
 
@@ -110,17 +126,21 @@ impl Book {
     pub(crate) async fn reserve(&self, request: Request, worker: u64) -> Reply {
         let Some(id) = request.paid else { return self.select(&request, None, worker, refusal).await };
         let Some((payment, reservations)) = self.with_payment(id, Charge::take_callers) else { return unpaid() };
+
         let callers = CallerAdmission::of(&payment.payers, payment.demand, reservations, &*self.metrics);
         let reply = self.select(&request, Some(&callers), worker, |rejection| match rejection {
-            Some((_, it @ Rejection::Caller(_))) => self.refuse_callers(&payment.payers, it, &request),
+            Some((_, rejection @ Rejection::Caller(_))) => self.refuse_callers(&payment.payers, rejection, &request),
             other => refusal(other),
         });
         let reply = reply.await;
+
         let is_open = self.with_payment(id, |charge| charge.attach_callers(callers.take_reservations())).is_some();
         match reply {
             Reply::Granted { id, slot, .. } if !is_open => {
                 self.settle(id, End::Refund);
-                slot.inspect(|slot| self.slot_table().release(*slot));
+                if let Some(slot) = slot {
+                    self.slot_table().release(slot);
+                }
                 unpaid()
             }
             reply => reply,
@@ -132,9 +152,13 @@ impl Book {
         if request.is_probe {
             return Reply::Room(Vec::new());
         }
-        let (call, candidates) = (request.call(), self.candidates(request));
-        let delays = candidates.iter().flatten().map(|it| it.deployment.full_for(&call, &request.prompts));
+
+        let call = request.call();
+        let candidates = self.candidates(request);
+        let delays =
+            candidates.iter().flatten().map(|candidate| candidate.deployment.full_for(&call, &request.prompts));
         rejection.not_before(delays.min().unwrap_or_default());
+
         let (rejected, _) = rejection.finish(&*self.observer);
         payers.count_rejection(&*self.observer);
         let mut refusal = Refusal::of_caller(&rejected.denied);
@@ -151,9 +175,11 @@ async fn resume(
     stand_in: Arc<Deployment>,
     refuse: impl FnOnce(Rejection<'_>) -> Reply,
 ) -> Option<Reply> {
-    let (levels, call) = ([vec![Candidate { id: "", deployment: stand_in }]], request.call());
+    let levels = [vec![Candidate { id: "", deployment: stand_in }]];
+    let call = request.call();
     let selector = Selector::new(levels.iter(), request.for_selector(&call), None).with_callers(callers);
     let mut selector = selector.after_burst(request.waited).after(Duration::ZERO, true);
+
     if selector.next().await.is_some() || selector.wait().await.is_some() {
         return None;
     }

@@ -19,11 +19,13 @@ use serde_json::Value;
 
 use super::body::{Body, BodyArgument};
 use super::book::Book;
+use super::declared;
 use super::lease::Lease;
-use super::message::{self, End, OWNER_WORKER, Outcome, Payer, Reply, Request, Unreserved, WorkerRequest};
+use super::member::not_reserved;
 use super::message::{Call, SlotTarget, StoppedStream, Target};
+use super::message::{End, OWNER_WORKER, Outcome, Payer, Reply, Request, Unreserved, WorkerRequest};
 use super::scratch::Worker;
-use super::{LEFT, Role, Shared};
+use super::shared::{LEFT, Role, Shared};
 use crate::background::{self, Pending};
 use crate::denied::denied;
 use crate::poison::IgnorePoison;
@@ -62,6 +64,7 @@ impl Pod {
             Some(false) => Overruns::Prevent,
             None => settings.preset.map_or(Overruns::Repay, Overruns::from),
         });
+
         let identity = LimitId::of(&settings.fleet_identity()).bits();
         let shares_parallel =
             quotum::pod::settings::parallel(&environment).map_err(|error| PyValueError::new_err(error.to_string()))?;
@@ -76,6 +79,7 @@ impl Pod {
             serde_json::from_str(values).map_err(|error| PyValueError::new_err(error.to_string()))?;
         let own = (!own.is_null()).then(|| max_parallel_requests(&own)).transpose();
         let own = own.map_err(|problem| PyValueError::new_err(format!("max_parallel_requests: {problem}")))?;
+
         match ParallelLimit::choose(own, &params, &default, self.shares_parallel) {
             Ok(ParallelLimit::PerProcess(setting)) => Ok((
                 None,
@@ -100,7 +104,7 @@ impl Pod {
             py,
             Box::pin(async move {
                 let lease = shared.slot(SlotTarget::Caller { each, limit, values }, None).await;
-                lease.map(|lease| HeldSlot::from(AnySlot::Pod(lease))).map_err(|reply| super::not_reserved(*reply))
+                lease.map(|lease| HeldSlot::from(AnySlot::Pod(lease))).map_err(|reply| not_reserved(*reply))
             }),
         )
     }
@@ -108,21 +112,24 @@ impl Pod {
     /// Raises `ValueError` unless the deployments in a JSON list are valid together.
     #[staticmethod]
     fn check(deployments: &str) -> PyResult<()> {
-        let declared = message::declared(deployments).map_err(PyValueError::new_err)?;
+        let declared = declared::parse(deployments).map_err(PyValueError::new_err)?;
         let builder = declared.iter().try_fold(quotum::Limiter::builder(), |builder, one| one.add_to(builder));
-        builder.and_then(|it| it.build().map(drop).map_err(|error| error.to_string())).map_err(PyValueError::new_err)
+        let builder = builder.map_err(PyValueError::new_err)?;
+        builder.build().map(drop).map_err(|error| PyValueError::new_err(error.to_string()))
     }
 
     /// Sets the deployments and their limits, given as a JSON list. The first call also starts the pod's limiter, or
     /// connects to the worker that already runs it.
     fn declare(&self, deployments: &str) -> PyResult<()> {
-        let declared = message::declared(deployments).map_err(PyValueError::new_err)?;
+        let declared = declared::parse(deployments).map_err(PyValueError::new_err)?;
         let shared = &self.shared;
         *shared.declared.lock().ignore_poison() = declared.clone();
+
         let validate = || {
             let book = settings::builder().and_then(|builder| Book::new(builder, &declared, Arc::new(())));
             book.map(drop).map_err(PyValueError::new_err)
         };
+
         let mut started = lock(&self.started);
         let pid = std::process::id();
         match *started {
@@ -145,7 +152,9 @@ impl Pod {
                 validate()?;
                 // Loading a vocabulary is too slow for the request path. It happens with the GIL held, because a process
                 // that was forked meanwhile would wait for it forever.
-                shared.tokenizers(|_| true).into_iter().for_each(|tokenizer| tokenizer.load());
+                for tokenizer in shared.tokenizers(|_| true) {
+                    tokenizer.load();
+                }
                 shared.start(Worker::default())?;
                 *started = Some(pid);
             }
@@ -180,8 +189,8 @@ impl Pod {
         waited: f64,
         waited_for_caller: f64,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let [waited, waited_for_caller] =
-            [waited, waited_for_caller].map(|it| Duration::try_from_secs_f64(it).unwrap_or_default());
+        let waited = Duration::try_from_secs_f64(waited).unwrap_or_default();
+        let waited_for_caller = Duration::try_from_secs_f64(waited_for_caller).unwrap_or_default();
         self.submit(py, levels, api, body, move |request| {
             let request = Request { waits, waited, waited_for_caller, ..request };
             WorkerRequest::Reserve(Request { class: priority, caller, paid, is_probe, ..request })
@@ -216,6 +225,7 @@ impl Pod {
             serde_json::from_str(undeclared_waits).map_err(|error| PyValueError::new_err(error.to_string()))?;
         let undeclared = serde_json::from_str(undeclared).map_err(|error| PyValueError::new_err(error.to_string()))?;
         let waited = Duration::try_from_secs_f64(waited).unwrap_or_default();
+
         self.submit(py, Vec::from_iter(deployments), api, body, move |request| WorkerRequest::Pay {
             request: Request { undeclared_waits, undeclared, waits, is_probe, waited, ..request },
             payers,
@@ -282,6 +292,7 @@ impl Pod {
     fn charge(&self, deployment: Option<String>, payers: &str, tokens: [u64; 4]) -> PyResult<()> {
         let payers = serde_json::from_str(payers).map_err(|error| PyValueError::new_err(error.to_string()))?;
         let usage = Unreserved { deployment, payers, tokens };
+
         match self.shared.role() {
             Role::Owner(book) => book.charge(&usage),
             Role::Guest(link) => {
@@ -321,7 +332,8 @@ impl Pod {
 
     /// Settles a caller's reservation for a stream that has ended early. `prompt` must be a report, never a guess.
     fn stopped(&self, id: u64, text_bytes: u64, prompt: Option<u64>) {
-        let (stream, end) = (StoppedStream { text_bytes, prompt }, End::Outcome(Outcome::Unreported));
+        let stream = StoppedStream { text_bytes, prompt };
+        let end = End::Outcome(Outcome::Unreported);
         match self.shared.role() {
             Role::Owner(book) => book.settle_stopped(id, stream),
             Role::Guest(link) => link.send(WorkerRequest::Settle { id, end, unreserved: None, stopped: Some(stream) }),
@@ -426,6 +438,7 @@ impl Pod {
         let shared = self.shared.clone();
         let api = api.to_owned();
         let body = Body::from(body);
+
         Box::pin(async move {
             let tokenizers = shared.tokenizers(|id| levels.iter().any(|level| level.contains(id)));
             let reply = match body.measure(api, tokenizers).await {
@@ -522,10 +535,10 @@ impl<'py> IntoPyObject<'py> for Granted {
     type Error = PyErr;
 
     fn into_pyobject(mut self, py: Python<'py>) -> PyResult<Bound<'py, PyTuple>> {
-        let (id, deployment, until) = (self.id, self.deployment.as_str(), self.until);
+        let deployment = self.deployment.as_str();
         let object = match self.slot.take() {
-            Some(lease) => (id, deployment, until, HeldSlot::from(AnySlot::Pod(lease))).into_pyobject(py)?,
-            None => (id, deployment, until).into_pyobject(py)?,
+            Some(lease) => (self.id, deployment, self.until, HeldSlot::from(AnySlot::Pod(lease))).into_pyobject(py)?,
+            None => (self.id, deployment, self.until).into_pyobject(py)?,
         };
         self.id = 0;
         Ok(object)

@@ -28,7 +28,7 @@ pub(super) struct Server(String);
 
 impl Server {
     pub(super) fn running(pid: u32) -> Option<Self> {
-        platform::process(pid).map(|it| Self(format!("{} {}", it.pid, it.started)))
+        platform::process(pid).map(|process| Self(format!("{} {}", process.pid, process.started)))
     }
 
     fn uses(directory: &Path) -> bool {
@@ -63,23 +63,33 @@ impl Registration {
         fs::write(&path, own.started).ok().map(|()| path)
     }
 
-    /// Returns the registrations in a directory, each with its file and its process id.
-    fn all_in(directory: &Path) -> impl Iterator<Item = (PathBuf, u32, Self)> + use<> {
+    /// Returns the registrations in a directory.
+    fn all_in(directory: &Path) -> impl Iterator<Item = RegistrationFile> + use<> {
         fs::read_dir(directory).into_iter().flatten().flatten().filter_map(|entry| {
             let name = entry.file_name();
             let mut parts = name.to_str()?.strip_prefix("limiter-")?.split('-').map_while(|part| part.parse().ok());
             let pid = u32::try_from(parts.next()?).ok()?;
-            Some((entry.path(), pid, Self { limits: parts.next()?, number: parts.next()? }))
+            let registration = Self { limits: parts.next()?, number: parts.next()? };
+            Some(RegistrationFile { path: entry.path(), pid, registration })
         })
     }
+}
+
+struct RegistrationFile {
+    path: PathBuf,
+    pid: u32,
+    registration: Registration,
 }
 
 /// Returns the pods of all limiters with these limits, by process id and start time, and then by the limiter's number.
 pub(super) fn registered(limits: u64) -> BTreeMap<(u32, String), BTreeMap<u64, u64>> {
     let mut found = BTreeMap::<_, BTreeMap<_, _>>::new();
     for (identity, directory) in sweep() {
-        for (path, pid, it) in Registration::all_in(&directory).filter(|(.., it)| it.limits == limits) {
-            found.entry((pid, fs::read_to_string(path).unwrap_or_default())).or_default().insert(it.number, identity);
+        for RegistrationFile { path, pid, registration } in Registration::all_in(&directory) {
+            if registration.limits == limits {
+                let started = fs::read_to_string(path).unwrap_or_default();
+                found.entry((pid, started)).or_default().insert(registration.number, identity);
+            }
         }
     }
     found
@@ -99,7 +109,8 @@ fn prefix() -> String {
 
 /// Removes this user's unused directories, and returns the others by identity.
 fn sweep() -> BTreeMap<u64, PathBuf> {
-    let (entries, prefix) = (places().into_iter().flat_map(fs::read_dir).flatten().flatten(), prefix());
+    let entries = places().into_iter().flat_map(fs::read_dir).flatten().flatten();
+    let prefix = prefix();
     let used = entries.filter_map(|entry| {
         let identity = u64::from_str_radix(entry.file_name().to_str()?.strip_prefix(&prefix)?, 16).ok()?;
         remove_if_unused(&entry.path());
@@ -130,16 +141,21 @@ impl Scratch {
         if !private_dir::is_at(&lock, &path) {
             return Err(io::ErrorKind::NotFound.into());
         }
+
         if let Some(server) = &worker.server {
             fs::write(path.join(SERVER), &server.0)?;
         }
-        for (file, pid, _) in Registration::all_in(&path) {
-            // A killed worker leaves its registration behind.
-            if pid.try_into().ok().and_then(Pid::from_raw).is_none_or(|pid| test_kill_process(pid).is_err()) {
-                let _ = fs::remove_file(file);
+
+        // A killed worker leaves its registration behind.
+        for file in Registration::all_in(&path) {
+            let pid = file.pid.try_into().ok().and_then(Pid::from_raw);
+            if pid.is_none_or(|pid| test_kill_process(pid).is_err()) {
+                let _ = fs::remove_file(file.path);
             }
         }
-        Ok(Self { registration: worker.registration.and_then(|it| it.write(&path)), path, lock })
+
+        let registration = worker.registration.and_then(|registration| registration.write(&path));
+        Ok(Self { path, lock, registration })
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -149,7 +165,10 @@ impl Scratch {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        let _ = self.registration.iter().try_for_each(fs::remove_file);
+        if let Some(file) = &self.registration {
+            let _ = fs::remove_file(file);
+        }
+
         // A forked child shares the descriptor, so closing it may not release the lock.
         let _ = self.lock.unlock();
         remove_if_unused(&self.path);

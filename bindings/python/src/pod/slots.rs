@@ -51,9 +51,11 @@ impl SlotTarget {
         callers: &CallerLimits,
         wait: Option<Duration>,
     ) -> Result<Slot, Box<Reply>> {
-        let acquire = self.find(limiter, callers).map_err(Reply::Wrong)?.acquire();
-        let decision = wait.into_iter().fold(acquire, |acquire, wait| acquire.wait(wait)).await;
-        decision.map_err(|denied| Reply::Refused(Refusal::of_slot(self, &denied)).into())
+        let mut acquire = self.find(limiter, callers).map_err(Reply::Wrong)?.acquire();
+        if let Some(wait) = wait {
+            acquire = acquire.wait(wait);
+        }
+        acquire.await.map_err(|denied| Reply::Refused(Refusal::of_slot(self, &denied)).into())
     }
 }
 
@@ -102,6 +104,7 @@ impl SlotTable {
     pub(super) fn reclaim(&self, limiter: &Limiter, id: u64, target: &SlotTarget, worker: u64) {
         // The limit may have been removed since.
         let Ok(slots) = target.find(limiter, &self.callers) else { return };
+
         let mut task = JoinSet::new();
         task.spawn(async move {
             loop {
@@ -111,6 +114,7 @@ impl SlotTable {
                 }
             }
         });
+
         self.insert(id, Held::Reclaimed(task), worker);
     }
 
@@ -130,7 +134,10 @@ impl SlotTable {
 
     /// Waits until the workers have had time to reclaim their slots, if the request may need one.
     pub(super) async fn opened(&self, needs_slot: impl FnOnce() -> bool) {
-        if let Some(at) = self.opens_at.get().copied().filter(|at| *at > Instant::now() && needs_slot()) {
+        if let Some(&at) = self.opens_at.get()
+            && at > Instant::now()
+            && needs_slot()
+        {
             sleep_until(at).await;
         }
     }
@@ -143,7 +150,8 @@ impl SlotTable {
     /// Waits for the release of the slots that other workers hold now. Once the owner has left, other pods would use
     /// them although their requests are still running.
     pub(super) async fn drain(&self) {
-        let (ids, mut held) = (self.of_guests(), self.held.subscribe());
+        let ids = self.of_guests();
+        let mut held = self.held.subscribe();
         let _ = timeout(DRAIN_TIMEOUT, held.wait_for(|all| !ids.iter().any(|id| all.contains_key(id)))).await;
     }
 }

@@ -25,8 +25,15 @@ pub(crate) struct StreamTally {
 impl StreamTally {
     #[new]
     fn new(api: &str) -> Self {
-        let (line, tally, text_bytes, has_events, is_complete, has_failed) = Default::default();
-        Self { dialect: super::body::dialect(api), line, tally, text_bytes, has_events, is_complete, has_failed }
+        Self {
+            dialect: super::body::dialect(api),
+            line: Vec::new(),
+            tally: Tally::default(),
+            text_bytes: 0,
+            has_events: false,
+            is_complete: false,
+            has_failed: false,
+        }
     }
 
     /// Reads a chunk of the body, which may end anywhere.
@@ -52,11 +59,17 @@ impl StreamTally {
 
 impl StreamTally {
     fn read_line(&mut self) {
-        let Some(data) = self.line.strip_prefix(b"data:").filter(|_| !self.has_failed) else { return };
+        if self.has_failed {
+            return;
+        }
+        let Some(data) = self.line.strip_prefix(b"data:") else { return };
+
         let event = self.dialect.event(data.trim_ascii());
         self.text_bytes = self.text_bytes.saturating_add(event.text_bytes);
-        (self.has_events, self.has_failed) = (true, event.failed);
+        self.has_events = true;
+        self.has_failed = event.failed;
         self.is_complete |= event.last && !event.failed;
+
         match event.report {
             Report::None => {}
             Report::Told(tally) => self.tally = self.tally.then(tally),

@@ -16,6 +16,7 @@ impl Book {
         {
             permit.settle_claim(deployment.meter.charge_for(Usage { prompt, cached, completion, total }));
         }
+
         let claim = Claim::prompt_and_output(prompt, completion).with(Unit::Tokens, total).with(Unit::Requests, 0);
         for payer in unreserved.payers.iter().flat_map(|payer| payer.find(&self.limiter(), &self.estimates)) {
             payer.caller.charge(claim);
