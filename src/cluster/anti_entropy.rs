@@ -199,10 +199,11 @@ impl Membership {
                     Some((to, bytes)) = self.sent.recv() => return Event::Send(to, bytes),
                 };
                 self.stop();
-                Event::Ended(match std::mem::take(&mut self.has_too_many_members) {
-                    true => format!("it tracks more than {MAX_MEMBERS} replicas, alive or dead"),
-                    false => why.unwrap_or_else(|| "it was shut down".into()),
-                })
+                if std::mem::take(&mut self.has_too_many_members) {
+                    Event::Ended(format!("it tracks more than {MAX_MEMBERS} replicas, alive or dead"))
+                } else {
+                    Event::Ended(why.unwrap_or_else(|| "it was shut down".into()))
+                }
             }
             State::Ended { restart } => {
                 tokio::time::sleep_until(*restart).await;
@@ -262,15 +263,18 @@ impl Membership {
         let State::Running { handle, .. } = &self.state else {
             return PeerValues::default();
         };
+
         if let Some((_, addr)) = peers.get(self.next_peer % peers.len().max(1)) {
             // chitchat has no seed list of its own. We discover the peers, and introduce one to it per call.
             let _ = handle.gossip(*addr);
             self.next_peer = self.next_peer.wrapping_add(1);
         }
+
         let chitchat = handle.chitchat();
         let Ok(mut chitchat) = chitchat.try_lock() else {
             return PeerValues::default();
         };
+
         let allowance = shards::allowance(self.interval, peers.len());
         publish(&mut chitchat, roster, rows, allowance, &mut self.published);
         chitchat.self_node_state().set(PAUSES, pauses_value(pauses));
@@ -279,16 +283,21 @@ impl Membership {
             chitchat.self_node_state().set(ABSENT, absences_value(&self.absences));
         }
         chitchat.self_node_state().set(LIMITS, limits_value(self.identity.me, &self.configured));
+
         let peer_values = collect(&chitchat, &self.identity, &mut self.read);
+
+        // chitchat may slow down only while no value changes, and only if every peer expects that.
         let states = chitchat.node_states();
         let version_sum = states.values().map(|state| state.max_version()).fold(0, u64::wrapping_add);
         let tolerant = states.iter().filter(|(_, state)| state.get(SLOWS_DOWN).is_some());
         let tolerant = BTreeSet::from_iter(tolerant.filter_map(|(id, _)| replica_id(id)));
         self.pace.count_interval();
-        let has_changed = std::mem::replace(&mut self.version_sum, version_sum) != version_sum;
+        let has_changed = self.version_sum != version_sum;
+        self.version_sum = version_sum;
         if has_changed || peers.iter().any(|(id, _)| !tolerant.contains(id)) {
             self.pace.reset();
         }
+
         self.has_too_many_members = chitchat.node_states().len() > MAX_MEMBERS;
         drop(chitchat);
         if self.has_too_many_members {
@@ -303,12 +312,14 @@ impl Membership {
         let State::Running { handle, .. } = &self.state else { return };
         let chitchat = handle.chitchat();
         let Ok(mut chitchat) = chitchat.try_lock() else { return };
+
         if own_ms != 0 || chitchat.self_node_state().get(CLOCK_STEP).is_some() {
             chitchat.self_node_state().set(CLOCK_STEP, own_ms.to_string());
         }
+
         let states = chitchat.node_states().iter();
         let steps = states.filter_map(|(id, state)| {
-            Some((replica_id(id)?, state.get(CLOCK_STEP).and_then(|it| it.parse().ok()).unwrap_or(0)))
+            Some((replica_id(id)?, state.get(CLOCK_STEP).and_then(|step| step.parse().ok()).unwrap_or(0)))
         });
         *peers_ms = steps.collect();
     }
@@ -327,6 +338,7 @@ impl Membership {
             received: Mutex::new(Some(received)),
             pace: Arc::clone(&self.pace),
         };
+
         self.starts = self.starts.wrapping_add(1);
         self.read.clear();
         self.published = Published::default();
@@ -408,6 +420,7 @@ fn publish(chitchat: &mut Chitchat, roster: &RosterMessage, rows: &[Row], allowa
             own.set(ROSTER, text);
         }
     }
+
     for (shard, value) in published.shards.publish(rows, allowance) {
         own.set(shards::name(shard), value);
     }
@@ -421,27 +434,31 @@ fn collect(chitchat: &Chitchat, us: &Identity, read: &mut BTreeMap<ChitchatId, u
         let Some(from) = replica_id(id).filter(|from| *from != us.me) else {
             continue;
         };
+
         if let Some(announced) = state.get(WIRE) {
             let version = announced.parse().unwrap_or(OLDEST_WIRE_VERSION);
             // A replica can appear once per restart of its chitchat, each time announcing its wire version. If those
             // disagree, one is false. Use the lowest, so that a false one can only make us write an older format.
             peer_values.versions.entry(from).and_modify(|known| *known = version.min(*known)).or_insert(version);
-            peer_values.earlier_releases.extend(state.get(USAGE).is_none().then_some(from));
+            if state.get(USAGE).is_none() {
+                peer_values.earlier_releases.insert(from);
+            }
         }
+
         let before = read.get(id).copied().unwrap_or(0);
         latest_versions.insert(id.clone(), state.max_version());
         if state.max_version() == before {
             continue;
         }
+
         // If chitchat has reset its copy of this node's state, the version can be lower than the one last read. Then
         // read all values again, which is idempotent.
         let since = if state.max_version() < before { 0 } else { before };
         let changed = state.key_values_including_deleted().filter(|(_, value)| value.version > since);
         for (key, value) in changed {
             if key == ROSTER || shards::is_shard(key) {
-                peer_values
-                    .messages
-                    .extend(messages(from, us.wire, &value.value).into_iter().map(|message| (from, message)));
+                let decoded = messages(from, us.wire, &value.value);
+                peer_values.messages.extend(decoded.into_iter().map(|message| (from, message)));
             } else if key == PAUSES {
                 peer_values.pauses.extend(pauses(&value.value));
             } else if key == LEARNED {
@@ -453,6 +470,7 @@ fn collect(chitchat: &Chitchat, us: &Identity, read: &mut BTreeMap<ChitchatId, u
             }
         }
     }
+
     // Drop the nodes that chitchat no longer tracks.
     *read = latest_versions;
     peer_values
@@ -466,6 +484,7 @@ fn messages(from: ReplicaId, newest: u8, value: &str) -> Vec<Message> {
     let Some(bytes) = text::decode(value) else {
         return Vec::new();
     };
+
     let mut versions = OLDEST_WIRE_VERSION..=newest;
     let mut messages = versions.find_map(|version| wire::decode(version, from, &bytes).ok()).unwrap_or_default();
     messages.retain(|message| match message {

@@ -154,6 +154,7 @@ impl<N: Net> GossipLoop<N> {
                     return;
                 }
             }
+
             match self.wake().await {
                 Wake::Command(Some(Command::Retire)) => self.retire(),
                 Wake::Command(Some(Command::HandOver)) => self.hand_over(),
@@ -166,6 +167,7 @@ impl<N: Net> GossipLoop<N> {
                 Wake::Membership(event) => self.membership(event).await,
                 Wake::Datagram(datagram) => self.receive(Some(datagram)),
             }
+
             if self.unfinished.as_ref().is_some_and(|(_, at)| Instant::now() >= *at) {
                 self.resume_tick();
             }
@@ -212,9 +214,11 @@ impl<N: Net> GossipLoop<N> {
             // We fell behind. Skip the missed ticks, because running them back to back would send nothing newer.
             self.next_tick = now + self.parts.interval;
         }
+
         self.ticks = self.ticks.wrapping_add(1);
         self.failed_ticks = if self.receive_failed { self.failed_ticks + 1 } else { 0 };
         self.receive_failed = false;
+
         while self.unfinished.is_some() {
             self.resume_tick();
         }
@@ -225,25 +229,12 @@ impl<N: Net> GossipLoop<N> {
             // tick.
             self.resume_tick();
         }
+
         if self.ticks.is_multiple_of(INTERVALS) {
             self.exchange();
-            let awaits_share = self.awaits_share;
-            let limiter = &self.parts.limiter;
-            let rejected = std::mem::take(&mut self.rejected);
-            let (blocked, silent, has_share) = limiter.with_ledger(|ledger, now| {
-                ledger.handle_rejected(rejected, now);
-                let (mut blocked, reclaimed) = (ledger.blocked(now), ledger.reclaimed());
-                blocked.retain(|block| !reclaimed.contains(&block.who));
-                (blocked, ledger.silent(now), awaits_share && ledger.has_share(now))
-            });
-            limiter.take_unlogged_silent_peers().iter().for_each(log_rejections);
-            self.blockers.update(blocked, now);
-            self.unreachable_peers.update(silent, now);
-            if has_share {
-                self.awaits_share = false;
-                info!(event = "share_received", "this pod has its share of every current window");
-            }
+            self.report_problems(now);
         }
+
         self.flush().await;
         // Refresh first, so that a peer that appeared during this tick is included in its heartbeats.
         self.refresh_peers();
@@ -253,12 +244,38 @@ impl<N: Net> GossipLoop<N> {
             let Some((to, bytes)) = self.parts.membership.try_next() else { break };
             self.send_chitchat(to, &bytes).await;
         }
+
         let running = self.parts.membership.is_running();
         let healthy = running && self.failed_ticks == 0;
         let unsent = self.parts.outbox.unsent();
         self.parts.shared.with(|stats| {
-            (stats.healthy, stats.messages_unsent) = (healthy, unsent);
+            stats.healthy = healthy;
+            stats.messages_unsent = unsent;
         });
+    }
+
+    /// Passes the recently rejected frames to the ledger, and logs changes in this replica's share and its peers.
+    fn report_problems(&mut self, now: Instant) {
+        let awaits_share = self.awaits_share;
+        let limiter = &self.parts.limiter;
+        let rejected = std::mem::take(&mut self.rejected);
+        let (blocked, silent, has_share) = limiter.with_ledger(|ledger, now| {
+            ledger.handle_rejected(rejected, now);
+            let mut blocked = ledger.blocked(now);
+            let reclaimed = ledger.reclaimed();
+            blocked.retain(|block| !reclaimed.contains(&block.who));
+            (blocked, ledger.silent(now), awaits_share && ledger.has_share(now))
+        });
+
+        for peer in &limiter.take_unlogged_silent_peers() {
+            log_rejections(peer);
+        }
+        self.blockers.update(blocked, now);
+        self.unreachable_peers.update(silent, now);
+        if has_share {
+            self.awaits_share = false;
+            info!(event = "share_received", "this pod has its share of every current window");
+        }
     }
 
     /// Publishes our state through the chitchat gossip library, and applies what peers have published there.
@@ -275,17 +292,20 @@ impl<N: Net> GossipLoop<N> {
         });
         // A short slice can end before its turn in chitchat comes, so only the relay repairs its rows.
         rows.retain(|row| !row.key.quota.has_short_slices());
+
         let reachable = limiter
             .with_ledger(|ledger, now| peers.iter().filter(|(id, _)| ledger.fleet().is_reachable(*id, now)).count());
         self.parts.shared.with(|stats| stats.peers = reachable);
         if reachable < peers.len() {
             self.parts.membership.keep_full_pace();
         }
+
         self.parts.membership.set_absences(absences);
         self.parts.membership.set_configured(configured);
         let learned = limiter.learned().into_iter().filter(|(.., own)| *own);
         self.parts.membership.set_learned(learned.map(|(limit, unit, learned, _)| (limit, unit, learned)).collect());
         let incoming = self.parts.membership.exchange(&roster, &rows, &limiter.own_pauses(), &peers);
+
         limiter.with_ledger(|ledger, now| {
             self.expired = Expired::of(ledger.fleet(), now);
             let clocks = ledger.clocks_mut();
@@ -294,12 +314,21 @@ impl<N: Net> GossipLoop<N> {
             ledger.handle_versions(self.parts.outbox.newest(), &incoming.versions);
         });
         self.parts.outbox.set_versions(incoming.versions);
-        incoming.pauses.into_iter().for_each(|(limit, until)| limiter.receive_pause(limit, until));
-        incoming.learned.into_iter().for_each(|(limit, unit, learned)| limiter.receive_learned(limit, unit, learned));
+
+        for (limit, until) in incoming.pauses {
+            limiter.receive_pause(limit, until);
+        }
+        for (limit, unit, learned) in incoming.learned {
+            limiter.receive_learned(limit, unit, learned);
+        }
         if !incoming.messages.is_empty() || !incoming.configured.is_empty() || !incoming.absences.is_empty() {
             limiter.with_ledger(|ledger, now| {
-                incoming.configured.into_iter().for_each(|(from, theirs)| ledger.handle_configured(from, theirs));
-                incoming.messages.into_iter().for_each(|(from, message)| ledger.handle_message(from, message, now));
+                for (from, theirs) in incoming.configured {
+                    ledger.handle_configured(from, theirs);
+                }
+                for (from, message) in incoming.messages {
+                    ledger.handle_message(from, message, now);
+                }
                 ledger.handle_absences(&incoming.absences, now);
             });
         }
@@ -308,6 +337,7 @@ impl<N: Net> GossipLoop<N> {
     fn handle_lookup(&mut self, answer: Result<Answer, Unanswered>) {
         let names = self.parts.poller.discovery().names();
         self.parts.limiter.with_ledger(|ledger, now| ledger.handle_names(names, now));
+
         let Answer { listed, gone } = match answer {
             Ok(answer) => answer,
             Err(error) => {
@@ -317,6 +347,7 @@ impl<N: Net> GossipLoop<N> {
                 return;
             }
         };
+
         let advertise = self.parts.advertise;
         let is_fallback = self.parts.poller.discovery().fallback().is_some();
         let settled = self.parts.limiter.with_ledger(|ledger, now| {
@@ -373,15 +404,19 @@ impl<N: Net> GossipLoop<N> {
         if incoming.is_empty() {
             return;
         }
+
         for message in incoming.iter().flat_map(|(_, messages)| messages) {
             if let Message::Pause(limit, until) = message {
                 self.parts.limiter.receive_pause(*limit, *until);
             }
         }
+
         self.parts.limiter.with_ledger(|ledger, now| {
             for (contact, messages) in incoming {
                 ledger.handle_contact(contact, now);
-                messages.into_iter().for_each(|message| ledger.handle_message(contact.from, message, now));
+                for message in messages {
+                    ledger.handle_message(contact.from, message, now);
+                }
             }
         });
     }
@@ -398,6 +433,7 @@ impl<N: Net> GossipLoop<N> {
             };
             Ok((received.contact, received.kind, messages))
         });
+
         self.parts.shared.with(|stats| match &received {
             Ok((_, kind, _)) => {
                 stats.frames_received += 1;
@@ -409,27 +445,11 @@ impl<N: Net> GossipLoop<N> {
             }
             Err(rejected) => *stats.frames_rejected.entry(rejected.reason()).or_default() += 1,
         });
-        if let Err(rejected) = &received {
-            if let Some(contact) = frame::untimely(&self.buffer[..length], *rejected, self.parts.limiter.now()) {
-                self.parts.limiter.with_ledger(|ledger, now| ledger.handle_untimely(from, contact, now));
-            }
-            if let Some(why) = rejected.misconfiguration().filter(|_| self.rejected.len() < MAX_REJECTED) {
-                self.rejected.insert(from, why);
-            }
-            // Warn, so that a wrong gossip key is noticed, but throttle, so that a flood cannot fill the log.
-            match self.log_throttle.record(rejected.reason(), Instant::now()) {
-                Some(times) if !rejected.follows_a_restart(times) => {
-                    let event = "frame_rejected";
-                    warn!(
-                        event, %from, %rejected, times,
-                        "a frame was thrown away: an incoming gossip datagram was invalid. Check that all pods have \
-                         the same gossip key and cluster name, and synchronized clocks. Logged at most once a minute \
-                         per reason"
-                    );
-                }
-                _ => debug!(%from, %rejected, "dropped an invalid gossip datagram"),
-            }
+
+        if let Err(rejected) = received {
+            self.report_rejection(rejected, length, from);
         }
+
         let (contact, _, messages) = received.ok()?;
         self.parts.outbox.heard(contact.from, contact.sent_at);
         let is_addition =
@@ -441,6 +461,32 @@ impl<N: Net> GossipLoop<N> {
             self.parts.outbox.raise_version(contact.from, ADDITIONS);
         }
         Some((contact, messages))
+    }
+
+    /// Records and logs the rejection of the datagram of `length` bytes in the buffer.
+    fn report_rejection(&mut self, rejected: Rejected, length: usize, from: SocketAddr) {
+        if let Some(contact) = frame::untimely(&self.buffer[..length], rejected, self.parts.limiter.now()) {
+            self.parts.limiter.with_ledger(|ledger, now| ledger.handle_untimely(from, contact, now));
+        }
+        if let Some(why) = rejected.misconfiguration()
+            && self.rejected.len() < MAX_REJECTED
+        {
+            self.rejected.insert(from, why);
+        }
+
+        // Warn, so that a wrong gossip key is noticed, but throttle, so that a flood cannot fill the log.
+        match self.log_throttle.record(rejected.reason(), Instant::now()) {
+            Some(times) if !rejected.follows_a_restart(times) => {
+                let event = "frame_rejected";
+                warn!(
+                    event, %from, %rejected, times,
+                    "a frame was thrown away: an incoming gossip datagram was invalid. Check that all pods have \
+                     the same gossip key and cluster name, and synchronized clocks. Logged at most once a minute \
+                     per reason"
+                );
+            }
+            _ => debug!(%from, %rejected, "dropped an invalid gossip datagram"),
+        }
     }
 
     /// Sends the ledger's outgoing messages, and logs the events that it has queued for operators.
@@ -460,16 +506,18 @@ impl<N: Net> GossipLoop<N> {
                 }
                 (transmits, notes, now)
             });
+
             for note in notes {
                 events::log_note(&note, now);
             }
             if transmits.is_empty() {
                 return;
             }
-            let last = transmits.len() < MAX_PACKED;
+
+            let is_last_batch = transmits.len() < MAX_PACKED;
             let parcels = self.parts.outbox.pack(transmits);
             self.send(parcels).await;
-            if last {
+            if is_last_batch {
                 return;
             }
         }
@@ -490,7 +538,7 @@ impl<N: Net> GossipLoop<N> {
         // Never send to ourselves. Dead replicas are still sent to for a while, and one may have had our address.
         parcels.retain(|parcel| parcel.to != self.parts.advertise);
         for parcel in parcels {
-            let chitchats = fragment::kind(&parcel.payload) == Some(Kind::Chitchat);
+            let is_chitchat = fragment::kind(&parcel.payload) == Some(Kind::Chitchat);
             let sent = match self.nonces.next() {
                 Ok(nonce) => {
                     let frame = parcel.seal(&self.parts.frames, self.parts.limiter.now(), nonce);
@@ -499,11 +547,12 @@ impl<N: Net> GossipLoop<N> {
                 }
                 Err(error) => Err(error),
             };
+
             self.parts.shared.with(|stats| match &sent {
                 Ok(length) => {
                     stats.frames_sent += 1;
                     stats.bytes_sent += *length as u64;
-                    if chitchats {
+                    if is_chitchat {
                         stats.chitchat_frames_sent += 1;
                         stats.chitchat_bytes_sent += *length as u64;
                     }
@@ -569,12 +618,17 @@ impl<N: Net> GossipLoop<N> {
 impl<N: Net> Drop for GossipLoop<N> {
     /// Stops admitting requests. The socket is a field, so it is closed only after this has run.
     fn drop(&mut self) {
-        self.parts.shared.with(|stats| (stats.healthy, stats.peers) = (false, 0));
+        self.parts.shared.with(|stats| {
+            stats.healthy = false;
+            stats.peers = 0;
+        });
+
         // The loop may be ending because of a panic, with the ledger's lock poisoned.
         let _ = catch_unwind(AssertUnwindSafe(|| {
             self.parts.limiter.with_ledger(|ledger, now| ledger.leave(now));
             self.parts.limiter.detach();
         }));
+
         for waiting in self.leaving.take().into_iter().flatten() {
             let _ = waiting.send(());
         }

@@ -14,6 +14,7 @@ pub(crate) fn log_note(note: &Note, now: Timestamp) {
         debug!("{note}");
         return;
     }
+
     let event = name(note);
     let replica = related_peer(note).map(|replica| replica.to_string());
     match note {

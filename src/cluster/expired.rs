@@ -23,10 +23,10 @@ pub(super) struct Expired(pub(super) BTreeSet<ReplicaId>);
 impl Expired {
     pub(super) fn of(fleet: &Fleet, now: Timestamp) -> Self {
         let last_seen = |id: ReplicaId| fleet.peers.get(id).map_or(id.started(), |peer| peer.last_seen);
-        let expired = fleet
-            .roster
-            .everybody()
-            .filter_map(|(id, _, gone)| (now.since(gone?.max(last_seen(id))) >= DEAD_NODE_GRACE_PERIOD).then_some(id));
+        let expired = fleet.roster.everybody().filter_map(|(id, _, gone)| {
+            let ended = gone?.max(last_seen(id));
+            (now.since(ended) >= DEAD_NODE_GRACE_PERIOD).then_some(id)
+        });
         Self(expired.collect())
     }
 
@@ -35,7 +35,9 @@ impl Expired {
     pub(super) fn strip(&self, message: &[u8]) -> Option<Vec<u8>> {
         let (header @ [.., SYN | SYN_ACK], rest) = message.split_first_chunk::<4>()? else { return None };
         let (length, mut rest) = rest.split_first_chunk()?;
-        let (mut count, mut entries) = (0_u16, Vec::new());
+
+        let mut count = 0_u16;
+        let mut entries = Vec::new();
         for _ in 0..u16::from_le_bytes(*length) {
             let entry = rest;
             let id = read_node_id(&mut rest)?;
@@ -45,6 +47,7 @@ impl Expired {
                 entries.extend_from_slice(&entry[..entry.len() - rest.len()]);
             }
         }
+
         Some([&header[..], &count.to_le_bytes(), &entries, rest].concat())
     }
 }

@@ -73,6 +73,7 @@ pub fn split(kind: Kind, id: u32, bytes: &[u8]) -> Result<Vec<Vec<u8>>, TooLong>
     if bytes.len() > MAX_SPLIT {
         return Err(TooLong(bytes.len()));
     }
+
     let count = bytes.len().div_ceil(FRAGMENT) as u8;
     let payloads = bytes.chunks(FRAGMENT).zip(0u8..).map(|(part, index)| {
         let mut payload = Vec::with_capacity(FRAGMENT_HEADER + part.len());
@@ -149,6 +150,7 @@ impl Assembler {
         let id = u32::from_be_bytes(*id);
         let index = usize::from(*index);
         let count = usize::from(*count);
+
         if !(2..=MAX_FRAGMENTS).contains(&count) || index >= count {
             return Err(Rejected::Fragment);
         }
@@ -156,6 +158,7 @@ impl Assembler {
         if part.is_empty() || part.len() > FRAGMENT || (index + 1 < count && part.len() < FRAGMENT) {
             return Err(Rejected::Fragment);
         }
+
         if !self.partials.contains_key(&(from, id)) {
             self.evict(from, now);
             self.arrivals += 1;
@@ -170,6 +173,7 @@ impl Assembler {
         if (partial.kind, partial.version, partial.parts.len()) != (kind, version, count) {
             return Err(Rejected::Fragment);
         }
+
         if partial.parts[index].is_none() {
             partial.parts[index] = Some(part.into());
             partial.missing -= 1;
@@ -177,6 +181,7 @@ impl Assembler {
         if partial.missing > 0 {
             return Ok(Assembled::Partial);
         }
+
         let parts = self.partials.remove(&(from, id)).map_or_else(Vec::new, |partial| partial.parts);
         Ok(Assembled::Whole(kind, parts.into_iter().flatten().flatten().collect()))
     }
@@ -184,14 +189,20 @@ impl Assembler {
     /// Evicts expired messages, then the oldest ones, until one more fits both the per-sender and the total limit.
     fn evict(&mut self, from: ReplicaId, now: Timestamp) {
         self.partials.retain(|_, partial| now.since(partial.since) <= MAX_PARTIAL_AGE);
+
         let of_sender = self.partials.range((from, 0)..=(from, u32::MAX));
         if of_sender.clone().count() >= MAX_PARTIALS_PER_SENDER {
             let oldest = of_sender.min_by_key(|(_, partial)| partial.arrival).map(|(key, _)| *key);
-            oldest.and_then(|key| self.partials.remove(&key));
+            if let Some(key) = oldest {
+                self.partials.remove(&key);
+            }
         }
+
         if self.partials.len() >= MAX_PARTIALS {
             let oldest = self.partials.iter().min_by_key(|(_, partial)| partial.arrival).map(|(key, _)| *key);
-            oldest.and_then(|key| self.partials.remove(&key));
+            if let Some(key) = oldest {
+                self.partials.remove(&key);
+            }
         }
     }
 }

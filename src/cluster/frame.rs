@@ -77,6 +77,7 @@ impl KeyRing {
             if line.is_empty() || line.starts_with('#') {
                 continue;
             }
+
             let key = parse_key(line).ok_or(KeyFileError::Line { line: number })?;
             if key == [0; 32] {
                 return Err(KeyFileError::Zero { line: number });
@@ -87,8 +88,10 @@ impl KeyRing {
             if keys.len() == MAX_KEYS {
                 return Err(KeyFileError::TooMany { line: number });
             }
+
             keys.push((key, number));
         }
+
         if keys.is_empty() {
             return Err(KeyFileError::Empty);
         }
@@ -219,6 +222,7 @@ impl Frames {
         frame.extend_from_slice(&echo.map_or(0, Timestamp::unix_ms).to_be_bytes());
         frame.extend_from_slice(&nonce);
         frame.extend_from_slice(payload);
+
         let (header, body) = frame.split_at_mut(HEADER);
         let tag = cipher
             .encrypt_inout_detached(&XNonce::from(nonce), header, body.into())
@@ -238,6 +242,7 @@ impl Frames {
         if !datagram.starts_with(&MAGIC) {
             return Err(Rejected::Foreign);
         }
+
         let Some((header, sealed)) = datagram.split_first_chunk_mut::<HEADER>() else {
             return Err(Rejected::Truncated);
         };
@@ -245,33 +250,39 @@ impl Frames {
         if !(OLDEST_WIRE_VERSION..=self.newest).contains(&fields.version) {
             return Err(Rejected::Version);
         }
+
         let Some(length) = sealed.len().checked_sub(TAG) else {
             return Err(Rejected::Truncated);
         };
         let (payload, tag) = sealed.split_at_mut(length);
         self.decrypt(&fields, header, payload, tag)?;
         self.check(&fields, now)?;
+
         let contact = Contact { from: fields.sender, sent_at: fields.sent_at, echo: fields.echo };
         Ok(Opened { contact, to: fields.receiver, version: fields.version, payload })
     }
 
     fn decrypt(&self, fields: &Fields, header: &[u8], payload: &mut [u8], tag: &[u8]) -> Result<(), Rejected> {
         let tag = Tag::try_from(tag).map_err(|_| Rejected::Truncated)?;
-        let mut known = false;
+
+        let mut is_known_key = false;
         // Two keys share an id with probability 2^-32, so try every match. A failed attempt leaves the payload intact,
         // because the tag is verified before decryption.
         for (_, cipher) in self.keys.keys.iter().filter(|(id, _)| *id == fields.key_id) {
-            known = true;
+            is_known_key = true;
             let nonce = XNonce::from(fields.nonce);
             if cipher.decrypt_inout_detached(&nonce, header, (&mut *payload).into(), &tag).is_ok() {
                 return Ok(());
             }
         }
-        Err(match known {
-            true => Rejected::Seal,
-            false if fields.key_id == KeyId::NONE => Rejected::Unsealed,
-            false => Rejected::Key,
-        })
+
+        if is_known_key {
+            Err(Rejected::Seal)
+        } else if fields.key_id == KeyId::NONE {
+            Err(Rejected::Unsealed)
+        } else {
+            Err(Rejected::Key)
+        }
     }
 
     fn check(&self, fields: &Fields, now: Timestamp) -> Result<(), Rejected> {
@@ -298,8 +309,13 @@ impl Frames {
 pub(super) fn untimely(datagram: &[u8], rejected: Rejected, now: Timestamp) -> Option<Contact> {
     // These reasons are checked after authentication.
     let is_authentic = matches!(rejected, Rejected::Receiver | Rejected::Old | Rejected::Early);
-    let Fields { sender, sent_at, echo, .. } = Fields::read(datagram.first_chunk().filter(|_| is_authentic)?);
-    (now.since(sent_at).max(sent_at.since(now)) > MAX_AGE).then_some(Contact { from: sender, sent_at, echo })
+    if !is_authentic {
+        return None;
+    }
+
+    let Fields { sender, sent_at, echo, .. } = Fields::read(datagram.first_chunk()?);
+    let clock_difference = now.since(sent_at).max(sent_at.since(now));
+    (clock_difference > MAX_AGE).then_some(Contact { from: sender, sent_at, echo })
 }
 
 /// An authenticated and decrypted frame.

@@ -27,6 +27,7 @@ pub(super) fn limits_value(me: ReplicaId, configured: &Configuration) -> String 
     let rows: Vec<Message> = rows.collect();
     let mut bytes = Vec::new();
     wire::encode(LIMITS_VERSION, me, &rows, &mut bytes);
+
     let parts = configured.parts.iter().flat_map(|(part, hash)| [*part].into_iter().chain(hash.to_le_bytes()));
     format!("{}.{}", text::encode(&parts.collect::<Vec<_>>()), text::encode(&bytes))
 }
@@ -37,8 +38,10 @@ pub(super) fn decode_limits(from: ReplicaId, value: &str) -> Option<Configuratio
     let mut fields = value.split('.').map(text::decode);
     let parts = fields.next()??;
     let rows = fields.next()??;
+
     let (parts, []) = parts.as_chunks::<5>() else { return None };
     let parts = parts.iter().map(|[part, hash @ ..]| (*part, u32::from_le_bytes(*hash))).collect();
+
     let rows = wire::decode(LIMITS_VERSION, from, &rows).ok()?;
     let quotas = rows.into_iter().filter_map(|message| match message {
         Message::Row(row) => Some(row.key),

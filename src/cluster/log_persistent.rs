@@ -31,10 +31,22 @@ pub(crate) struct ProblemLog {
     kind: ProblemKind,
     /// When each problem began and whether it was logged, keyed by the replica or address that it concerns and the
     /// suggested fix. The reason is not part of the key, because it may include a changing number of seconds.
-    known: BTreeMap<(String, String), (Instant, bool)>,
+    known: BTreeMap<ProblemKey, Problem>,
     /// The end of the startup period, in which it is normal that this replica has no share yet. Until then that is
     /// logged at info level. If it lasts longer, it is logged again as a warning.
     expected_until: Option<Instant>,
+}
+
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct ProblemKey {
+    subject: String,
+    fix: String,
+}
+
+#[derive(Debug)]
+struct Problem {
+    since: Instant,
+    is_logged: bool,
 }
 
 impl ProblemLog {
@@ -51,6 +63,7 @@ impl ProblemLog {
     /// Takes the current problems, and logs those that have persisted and those that are resolved.
     pub(crate) fn update(&mut self, blocked: Vec<Blocked>, now: Instant) {
         let (news, resolved) = self.changes(blocked, now);
+
         for Blocked { who, why, resolve } in news {
             match self.kind {
                 ProblemKind::Share if self.expected_until.is_some() => {
@@ -77,6 +90,7 @@ impl ProblemLog {
                 ),
             }
         }
+
         for who in resolved {
             match self.kind {
                 ProblemKind::Share => {
@@ -94,20 +108,26 @@ impl ProblemLog {
         let mut known = BTreeMap::new();
         let mut news = Vec::new();
         let is_overdue = self.expected_until.take_if(|until| now >= *until).is_some();
+
         for block in blocked {
             // The fix may include a countdown.
-            let key = (block.who.clone(), block.resolve.replace(|c: char| c.is_ascii_digit(), ""));
-            let (since, logged) = self.known.remove(&key).unwrap_or((now, false));
+            let fix = block.resolve.replace(|c: char| c.is_ascii_digit(), "");
+            let key = ProblemKey { subject: block.who.clone(), fix };
+            let Problem { since, is_logged } =
+                self.known.remove(&key).unwrap_or(Problem { since: now, is_logged: false });
+
             let lasts = now.duration_since(since) >= MIN_DURATION;
-            known.insert(key, (since, logged || lasts));
-            if lasts && (!logged || is_overdue) {
+            known.insert(key, Problem { since, is_logged: is_logged || lasts });
+            if lasts && (!is_logged || is_overdue) {
                 news.push(block);
             }
         }
+
         let before = std::mem::replace(&mut self.known, known);
         // If the same replica or address still has a different problem, do not report it as resolved.
-        let logged = before.into_iter().filter(|(_, (_, logged))| *logged).map(|((who, _), _)| who);
-        (news, logged.filter(|who| !self.known.keys().any(|(other, _)| other == who)).collect())
+        let logged = before.into_iter().filter(|(_, problem)| problem.is_logged).map(|(key, _)| key.subject);
+        let resolved = logged.filter(|subject| !self.known.keys().any(|key| key.subject == *subject));
+        (news, resolved.collect())
     }
 }
 

@@ -267,10 +267,12 @@ impl Cluster {
     /// Outside a tokio runtime with time and I/O.
     pub async fn join<N: Net>(limiter: &Limiter, config: ClusterConfig, net: N) -> Result<Self, JoinError> {
         config.check()?;
+
         let net = Arc::new(net);
         let addr = config.listen;
         let socket = net.bind(addr).await.map_err(|source| JoinError::Bind { addr, source })?;
         let local_addr = socket.local_addr().map_err(|source| JoinError::Bind { addr, source })?;
+
         let discovery = config.seeds.discovery(&net);
         let advertise = advertise(&*net, &*discovery, &config, local_addr).await?;
         discovery.prefer_family_of(advertise.ip());
@@ -303,6 +305,7 @@ impl Cluster {
             keys: changed,
             shared: Arc::clone(&shared),
         });
+
         let task = tokio::spawn(run.run());
         Ok(Self { me, local_addr, advertise, discovery, shared, commands, keys, task })
     }
@@ -316,6 +319,7 @@ impl Cluster {
         if self.keys.borrow().is_keyed() && !keys.is_keyed() {
             return Err(RekeyError::Unkeyed);
         }
+
         // A reloaded key file is usually unchanged, so notify the loop only if the keys differ.
         self.keys.send_if_modified(|known| {
             let is_new = !known.is_same(&keys);
@@ -428,6 +432,7 @@ async fn advertise<N: Net>(
     if addr.ip().is_unspecified() {
         return Err(JoinError::Unspecified(addr));
     }
+
     config.check_exposure(addr)?;
     match &config.seeds {
         Seeds::Static(addrs) if !addrs.contains(&addr) => Err(SeedError::NotListed { advertise: addr }.into()),

@@ -83,8 +83,11 @@ impl Outbox {
     pub fn heard(&mut self, from: ReplicaId, sent_at: Timestamp) {
         if self.heard.len() >= MAX_ECHOES && !self.heard.contains_key(&from) {
             let stalest = self.heard.iter().min_by_key(|(_, at)| **at).map(|(id, _)| *id);
-            stalest.and_then(|id| self.heard.remove(&id));
+            if let Some(id) = stalest {
+                self.heard.remove(&id);
+            }
         }
+
         let latest = self.heard.entry(from).or_insert(sent_at);
         *latest = sent_at.max(*latest);
     }
@@ -96,6 +99,7 @@ impl Outbox {
         if self.peers.iter().map(|(id, peer)| (*id, peer.addr)).eq(peers.iter().copied()) {
             return; // Unchanged, as usual. Avoid rebuilding a large map for every message.
         }
+
         let before = std::mem::take(&mut self.peers);
         let peers = peers.iter().map(|(id, addr)| {
             // A new peer has not announced a version yet. A restarted process counts as a new peer.
@@ -127,8 +131,10 @@ impl Outbox {
     /// Adds the address of a replica that is not a peer, until the next [`Outbox::set_peers`]. `find` is not called for
     /// peers. This is needed for a replica that has announced its departure and still waits for the acknowledgement.
     pub fn set_address(&mut self, id: ReplicaId, find: impl FnOnce() -> Option<SocketAddr>) {
-        if !self.peers.contains_key(&id) {
-            self.others.extend(find().map(|addr| (id, addr)));
+        if !self.peers.contains_key(&id)
+            && let Some(addr) = find()
+        {
+            self.others.insert(id, addr);
         }
     }
 
@@ -140,17 +146,20 @@ impl Outbox {
         for transmit in transmits {
             let destinations = self.destinations(transmit.to);
             if destinations.is_empty() {
-                self.unsent += u64::from(transmit.to != Target::Everyone);
+                if transmit.to != Target::Everyone {
+                    self.unsent += 1;
+                }
                 continue;
             }
-            let mut long: BTreeMap<u8, Vec<Vec<u8>>> = BTreeMap::new();
+
+            let mut fragments_by_version: BTreeMap<u8, Vec<Vec<u8>>> = BTreeMap::new();
             for destination in destinations {
                 if packing.add(destination, &transmit.message) {
                     continue;
                 }
                 // The message is too large for one datagram. Fragment it once per wire version, and reuse the fragments
                 // for all such destinations, because a fragment's message id must identify one encoding.
-                let payloads = long.entry(destination.version).or_insert_with(|| {
+                let payloads = fragments_by_version.entry(destination.version).or_insert_with(|| {
                     let mut bytes = Vec::new();
                     Writer::new(destination.version, self.me).write(&transmit.message, &mut bytes);
                     self.fragments = self.fragments.wrapping_add(1);
@@ -158,8 +167,12 @@ impl Outbox {
                 });
                 packing.add_all(destination, payloads);
             }
-            self.unsent += u64::from(long.values().any(Vec::is_empty));
+            // A message has no fragments if it is too long to be split.
+            if fragments_by_version.values().any(Vec::is_empty) {
+                self.unsent += 1;
+            }
         }
+
         let mut parcels = Vec::new();
         for (destination, payloads) in packing.finish() {
             if let Some(peer) = destination.receiver.and_then(|id| self.peers.get_mut(&id)) {
@@ -183,6 +196,7 @@ impl Outbox {
             self.unsent += 1;
             Vec::new()
         });
+
         payloads
             .into_iter()
             .map(|payload| Parcel { to, receiver: None, echo: None, version: OLDEST_WIRE_VERSION, payload })
@@ -212,9 +226,9 @@ impl Outbox {
 
     fn destinations(&self, target: Target) -> Vec<Destination> {
         match target {
-            Target::Everyone => self.peers.iter().map(Destination::of_peer).collect(),
+            Target::Everyone => self.peers.iter().map(|(id, peer)| Destination::of_peer(*id, peer)).collect(),
             Target::Replica(id) => {
-                let peer = self.peers.get_key_value(&id).map(Destination::of_peer);
+                let peer = self.peers.get(&id).map(|peer| Destination::of_peer(id, peer));
                 let other = self.others.get(&id).map(|addr| Destination::unknown_version(Some(id), *addr));
                 peer.or(other).into_iter().collect()
             }
@@ -241,8 +255,8 @@ struct Destination {
 }
 
 impl Destination {
-    fn of_peer((id, peer): (&ReplicaId, &Peer)) -> Self {
-        Self { receiver: Some(*id), addr: peer.addr, version: peer.version }
+    fn of_peer(id: ReplicaId, peer: &Peer) -> Self {
+        Self { receiver: Some(id), addr: peer.addr, version: peer.version }
     }
 
     /// Returns the destination of a replica whose wire version is not known.
@@ -270,6 +284,7 @@ impl Packing {
         if open.add(message) {
             return true;
         }
+
         let mut next = Open::new(destination.version, self.me);
         if !next.add(message) {
             return false;
@@ -312,6 +327,7 @@ impl Open {
         let before = self.writer;
         let length = self.payload.len();
         self.writer.write(message, &mut self.payload);
+
         let fits = self.payload.len() <= MAX_PAYLOAD;
         if !fits {
             self.writer = before;

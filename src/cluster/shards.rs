@@ -82,15 +82,21 @@ impl Shards {
     pub(crate) fn publish(&mut self, rows: &[Row], allowance: usize) -> Vec<(usize, String)> {
         // Carry over unused allowance, but at most enough for one value.
         self.budget = self.budget.min(MAX_SHARD + VALUE_OVERHEAD).saturating_add(allowance);
+
         let mut spread: Vec<Vec<&Row>> = vec![Vec::new(); SHARDS];
-        rows.iter().for_each(|row| spread[shard_of(row)].push(row));
+        for row in rows {
+            spread[shard_of(row)].push(row);
+        }
+
         let mut values = Vec::new();
         for shard in (self.turn..SHARDS).chain(0..self.turn) {
             let published = &mut self.published[shard];
             let (value, next) = value(&mut spread[shard], published.next);
-            if published.value.as_ref().map_or(value.is_empty(), |before| *before == value) {
+            let is_unchanged = published.value.as_ref().map_or(value.is_empty(), |before| *before == value);
+            if is_unchanged {
                 continue;
             }
+
             let cost = value.len() + VALUE_OVERHEAD;
             if cost > self.budget {
                 self.turn = shard;
@@ -121,6 +127,7 @@ fn value(rows: &mut [&Row], first: Option<RowId>) -> (String, Option<RowId>) {
     // Sort, so that unchanged rows give an identical value, which is not published again.
     rows.sort_by_key(|row| row_id(row));
     let begin = first.map_or(0, |first| rows.partition_point(|row| row_id(row) < first));
+
     let mut bytes = Vec::new();
     for row in rows[begin..].iter().chain(&rows[..begin]) {
         let before = bytes.len();

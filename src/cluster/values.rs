@@ -24,6 +24,7 @@ pub(super) fn pauses_value(pauses: &[(LimitId, Timestamp)]) -> String {
     let mut pauses = pauses.to_vec();
     pauses.sort_by_key(|(limit, until)| (std::cmp::Reverse(*until), *limit));
     pauses.truncate(MAX_PAUSES);
+
     let words = pauses.iter().flat_map(|(limit, until)| [limit.bits(), until.unix_ms()]);
     encode(words)
 }
@@ -41,6 +42,7 @@ pub(super) fn learned_value(learned: &[LearnedLimit]) -> String {
     let mut learned = learned.to_vec();
     learned.sort_by_key(|(limit, unit, learned)| (std::cmp::Reverse(learned.at), *limit, *unit));
     learned.truncate(MAX_LEARNED);
+
     let words = learned.iter().flat_map(|(limit, unit, learned)| {
         let (used, left) = learned.seen.unwrap_or((u64::MAX, 0));
         [limit.bits(), *unit as u64, learned.limit, learned.others, used, left, learned.at.unix_ms()]
@@ -67,6 +69,7 @@ pub(super) fn absences_value(absences: &[Absence]) -> String {
     let mut absences = absences.to_vec();
     absences.sort_by_key(|absence| (absence.since, absence.replica));
     absences.truncate(MAX_ABSENCES);
+
     let words = absences.iter().flat_map(|Absence { replica, since, until }| {
         [(replica.bits() >> 64) as u64, replica.bits() as u64, since.unix_ms(), until.unix_ms()]
     });

@@ -42,6 +42,7 @@ impl<N: Net> Dns<N> {
         let result = tokio::time::timeout(LOOKUP_TIMEOUT, self.net.lookup(&self.host)).await;
         let ips = result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))?;
         let addrs = ips.into_iter().map(|ip| SocketAddr::new(ip.to_canonical(), self.port));
+
         // A pod with an A and an AAAA record must count once.
         let (same, other): (Vec<_>, Vec<_>) =
             addrs.partition(|addr| self.family.get().is_none_or(|own| own.is_ipv4() == addr.is_ipv4()));

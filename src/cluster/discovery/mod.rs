@@ -151,6 +151,7 @@ pub(crate) async fn advertised<N: Net>(
     if discovery.directory() == Directory::Alone {
         return Ok(([127, 0, 0, 1], bound.port()).into());
     }
+
     // Unlike `[::]`, `0.0.0.0` receives only one family.
     if bound.is_ipv4() {
         discovery.prefer_family_of(bound.ip());
@@ -161,6 +162,7 @@ pub(crate) async fn advertised<N: Net>(
         let problem = format!("discovery returned the IPv6 address {towards}, but {bound} receives only IPv4");
         return Err(io::Error::new(io::ErrorKind::AddrNotAvailable, problem));
     }
+
     let ip = net.local_ip_towards(towards).await?;
     Ok(SocketAddr::new(ip.to_canonical(), bound.port()))
 }
@@ -199,6 +201,7 @@ impl DiscoveryPoller {
             return std::future::pending().await;
         };
         tokio::time::sleep_until(due).await;
+
         let discovery = &self.discovery;
         let pending = self.pending.get_or_insert_with(|| {
             let discovery = Arc::clone(discovery);
@@ -208,9 +211,12 @@ impl DiscoveryPoller {
         let answer = pending.as_mut().await;
         self.pending = None;
         self.schedule_next(false);
+
         let mut answer = answer?;
         if let Some(addrs) = &mut answer.listed {
-            addrs.iter_mut().for_each(|addr| *addr = canonical(*addr));
+            for addr in addrs.iter_mut() {
+                *addr = canonical(*addr);
+            }
             addrs.sort_unstable();
             addrs.dedup();
             addrs.truncate(MAX_LISTED);

@@ -52,7 +52,8 @@ impl<N: Net> Discovery for Names<N> {
     }
 
     async fn ask(&self, _: Timestamp) -> Result<Answer, Unanswered> {
-        let (mut lookups, mut answers) = (self.lookups(), self.names());
+        let mut lookups = self.lookups();
+        let mut answers = self.names();
         while let Some(Ok((index, result))) = lookups.join_next().await {
             let answer = &mut answers[index];
             answer.error = result.as_ref().err().map(ToString::to_string);
@@ -62,6 +63,7 @@ impl<N: Net> Discovery for Names<N> {
             answer.listed.truncate(MAX_LISTED);
         }
         self.latest.lock().ignore_poison().clone_from(&answers);
+
         if answers.iter().all(|answer| answer.error.is_some()) {
             return Err(Unanswered {
                 why: format!("none of {self:?} gives an answer"),
@@ -72,7 +74,8 @@ impl<N: Net> Discovery for Names<N> {
     }
 
     async fn towards(&self) -> io::Result<Option<SocketAddr>> {
-        let (mut lookups, mut found) = (self.lookups(), Ok(None));
+        let mut lookups = self.lookups();
+        let mut found = Ok(None);
         while !matches!(found, Ok(Some(_)))
             && let Some(Ok((_, result))) = lookups.join_next().await
         {
@@ -82,7 +85,9 @@ impl<N: Net> Discovery for Names<N> {
     }
 
     fn prefer_family_of(&self, own: IpAddr) {
-        self.names.iter().for_each(|dns| dns.prefer_family_of(own));
+        for dns in &self.names {
+            dns.prefer_family_of(own);
+        }
     }
 
     fn names(&self) -> Vec<NameAnswer> {

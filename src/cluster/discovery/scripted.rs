@@ -76,6 +76,7 @@ impl Discovery for Scripted {
                 None => self.more.notified().await,
             }
         };
+
         tokio::time::sleep(after).await;
         let line = self.lines().pop_front();
         line.map_or_else(|| Ok(Answer::default()), |(_, answer)| answer)

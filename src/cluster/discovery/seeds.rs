@@ -66,6 +66,7 @@ impl Seeds {
                 Err(_) => names.push(parse_name(entry)?),
             }
         }
+
         if addrs.len() > MAX_LISTED {
             return Err(SeedError::TooMany(addrs.len()));
         }
@@ -84,6 +85,7 @@ impl Seeds {
         if names.len() > MAX_NAMES {
             return Err(SeedError::TooManyNames(names.len()));
         }
+
         let identity = |(host, port): &(String, u16)| (host.trim_end_matches('.').to_ascii_lowercase(), *port);
         names.sort_by_key(identity);
         match names.windows(2).find(|pair| identity(&pair[0]) == identity(&pair[1])) {
@@ -108,6 +110,7 @@ impl Seeds {
     pub fn own(&self, listen: SocketAddr) -> Option<SocketAddr> {
         let Self::Static(addrs) = self else { return None };
         let listen = canonical(listen);
+
         let mut own = addrs.iter().filter(|addr| {
             let reached = match listen.ip() {
                 // A wildcard IPv6 socket also accepts IPv4.
@@ -117,7 +120,9 @@ impl Seeds {
             // Binding succeeds only if the address belongs to this machine.
             reached && addr.port() == listen.port() && UdpSocket::bind((addr.ip(), 0)).is_ok()
         });
-        own.next().copied().filter(|_| own.next().is_none())
+
+        let first = *own.next()?;
+        own.next().is_none().then_some(first)
     }
 
     /// Returns the source of peer addresses that these seeds select: none, a static list, DNS or a custom one.
@@ -198,6 +203,7 @@ fn parse_name(entry: &str) -> Result<(String, u16), SeedError> {
     if !name || host.len() > 253 {
         return Err(SeedError::Entry(entry.into()));
     }
+
     match port.parse::<u16>() {
         Ok(0) => Err(SeedError::Port(entry.into())),
         Ok(port) => Ok((host.into(), port)),

@@ -61,10 +61,32 @@ const FLAG_AT_ONCE: u8 = 0x80;
 
 /// Returns the `SAME_*` flags of the fields that match the previous message.
 pub(super) fn same_as(before: Option<(Key, WindowId)>, key: Key, window: WindowId) -> u8 {
-    let Some((known, then)) = before else { return 0 };
-    let same =
-        [(known.limit == key.limit, SAME_LIMIT), (known.quota == key.quota, SAME_QUOTA), (then == window, SAME_WINDOW)];
-    same.into_iter().fold(0, |flags, (is_same, flag)| flags | if is_same { flag } else { 0 })
+    let Some((known_key, known_window)) = before else { return 0 };
+
+    let mut flags = 0;
+    if known_key.limit == key.limit {
+        flags |= SAME_LIMIT;
+    }
+    if known_key.quota == key.quota {
+        flags |= SAME_QUOTA;
+    }
+    if known_window == window {
+        flags |= SAME_WINDOW;
+    }
+    flags
+}
+
+/// Appends the limit, the quota and the window, except those that the `SAME_*` flags in `left_out` mark.
+pub(super) fn put_key_and_window(key: Key, window: WindowId, left_out: u8, out: &mut Vec<u8>) {
+    if left_out & SAME_LIMIT == 0 {
+        put_limit(key.limit, out);
+    }
+    if left_out & SAME_QUOTA == 0 {
+        put_quota(key.quota, out);
+    }
+    if left_out & SAME_WINDOW == 0 {
+        put_time(window.start(), out);
+    }
 }
 
 pub(super) fn put_key(key: Key, out: &mut Vec<u8>) {
@@ -76,7 +98,7 @@ pub(super) fn put_limit(limit: LimitId, out: &mut Vec<u8>) {
     out.extend_from_slice(&limit.bits().to_le_bytes());
 }
 
-pub(super) fn put_quota(quota: Quota, out: &mut Vec<u8>) {
+fn put_quota(quota: Quota, out: &mut Vec<u8>) {
     let kind = match quota.kind() {
         WindowKind::Fixed => KIND_FIXED,
         WindowKind::Sliding { .. } => KIND_SLIDING,
@@ -86,6 +108,7 @@ pub(super) fn put_quota(quota: Quota, out: &mut Vec<u8>) {
             KIND_DAY
         }
     };
+
     out.push(quota.unit() as u8 | (kind << 4) | if quota.is_at_once() { FLAG_AT_ONCE } else { 0 });
     put_number(quota.amount(), out);
     put_number(quota.window().ms().get(), out);
@@ -116,6 +139,21 @@ impl<'a> Reader<'a> {
         Ok(Key { limit: self.limit()?, quota: self.quota()? })
     }
 
+    /// Reads a limit, a quota and a window. Those that the `SAME_*` flags mark are taken from `before` instead.
+    pub(super) fn key_and_window(
+        &mut self,
+        flags: u8,
+        before: Option<(Key, WindowId)>,
+    ) -> Result<(Key, WindowId), WireError> {
+        let (known_key, known_window) = before.unzip();
+        let missing = WireError::LeftOut(flags);
+
+        let limit = if flags & SAME_LIMIT == 0 { self.limit()? } else { known_key.ok_or(missing)?.limit };
+        let quota = if flags & SAME_QUOTA == 0 { self.quota()? } else { known_key.ok_or(missing)?.quota };
+        let window = if flags & SAME_WINDOW == 0 { self.window()? } else { known_window.ok_or(missing)? };
+        Ok((Key { limit, quota }, window))
+    }
+
     pub(super) fn limit(&mut self) -> Result<LimitId, WireError> {
         Ok(LimitId::from_bits(u64::from_le_bytes(self.array()?)))
     }
@@ -125,6 +163,7 @@ impl<'a> Reader<'a> {
         let unit = Unit::ALL.get(usize::from(kinds & 0x0f)).copied();
         let unknown = WireError::QuotaKind(kinds);
         let Some(unit) = unit else { return Err(unknown) };
+
         let amount = self.number()?;
         let window = Duration::from_millis(self.number()?);
         let kind = match (kinds >> 4) & 0x07 {
@@ -134,6 +173,7 @@ impl<'a> Reader<'a> {
             KIND_DAY => WindowKind::Day { zone: Zone::from_bytes(&self.array()?).ok_or(unknown)? },
             _ => return Err(unknown),
         };
+
         let quota = Quota::new(unit, amount, window).and_then(|quota| quota.of_kind(kind)).map_err(WireError::Quota)?;
         Ok(if kinds & FLAG_AT_ONCE == 0 { quota } else { quota.at_once() })
     }

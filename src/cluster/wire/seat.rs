@@ -20,6 +20,7 @@ pub(super) fn encode_assignment(seat: &Seat) -> Vec<u8> {
     put_replica(seat.replica, &mut out);
     put_time(seat.first, &mut out);
     put_time(seat.end, &mut out);
+
     put_number(seat.others.len() as u64, &mut out);
     for other in &seat.others {
         put_replica(other.replica, &mut out);
@@ -32,7 +33,9 @@ pub(super) fn encode_assignment(seat: &Seat) -> Vec<u8> {
 pub(super) fn encode_takeovers(departed: &[ReplicaId]) -> Vec<u8> {
     let mut out = Vec::with_capacity(2 + 16 * departed.len());
     put_number(departed.len() as u64, &mut out);
-    departed.iter().for_each(|id| put_replica(*id, &mut out));
+    for id in departed {
+        put_replica(*id, &mut out);
+    }
     out
 }
 
@@ -40,12 +43,16 @@ impl Reader<'_> {
     /// Reads a share assignment. Returns `None` if its number is out of range, which a later release may allow.
     pub(super) fn assignment(&mut self) -> Result<Option<Seat>, WireError> {
         let number = self.byte()?;
-        let (replica, first, end) = (self.replica()?, self.timestamp()?, self.timestamp()?);
+        let replica = self.replica()?;
+        let first = self.timestamp()?;
+        let end = self.timestamp()?;
+
         let count = self.count(MAX_MEMBERS, MIN_MEMBER_BYTES)?;
         let mut others = Vec::with_capacity(count);
         for _ in 0..count {
             others.push(Counted { replica: self.replica()?, from: self.timestamp()?, until: self.timestamp()? });
         }
+
         Ok((number < Seat::MOST).then_some(Seat { number, replica, first, end, others }))
     }
 

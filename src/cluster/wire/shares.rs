@@ -6,7 +6,7 @@
 //! flags  = 2 limit, 4 quota, 8 window: as in the row before | 16 to a single peer: share and taken are present
 //! ```
 
-use super::fields::{Reader, SAME_LIMIT, SAME_QUOTA, SAME_WINDOW, WireError, put_limit, put_quota, put_time, same_as};
+use super::fields::{Reader, SAME_LIMIT, SAME_QUOTA, SAME_WINDOW, WireError, put_key_and_window, same_as};
 use super::{unzigzag, zigzag};
 use crate::ledger::{ClassId, ClassShare, Key, MAX_CLASSES, Shares, WindowId};
 use crate::message::leb128::put_number;
@@ -24,17 +24,12 @@ const MAX_ENCODED_CLASSES: usize = 4 * MAX_CLASSES;
 pub(super) fn fields(shares: &Shares, row: Option<(Key, WindowId)>) -> Vec<u8> {
     let left_out = same_as(row, shares.key, shares.window);
     let mut out = vec![left_out | if shares.share.is_some() { TO_ONE } else { 0 }];
-    if left_out & SAME_LIMIT == 0 {
-        put_limit(shares.key.limit, &mut out);
-    }
-    if left_out & SAME_QUOTA == 0 {
-        put_quota(shares.key.quota, &mut out);
-    }
-    if left_out & SAME_WINDOW == 0 {
-        put_time(shares.window.start(), &mut out);
-    }
+    put_key_and_window(shares.key, shares.window, left_out, &mut out);
     put_number(shares.version, &mut out);
-    shares.share.into_iter().for_each(|share| put_number(share, &mut out));
+    if let Some(share) = shares.share {
+        put_number(share, &mut out);
+    }
+
     put_number(shares.classes.len().min(MAX_ENCODED_CLASSES) as u64, &mut out);
     for class in shares.classes.iter().take(MAX_ENCODED_CLASSES) {
         out.extend_from_slice(&class.class.bits().to_be_bytes());
@@ -56,20 +51,19 @@ impl Reader<'_> {
         if flags & !(SAME_LIMIT | SAME_QUOTA | SAME_WINDOW | TO_ONE) != 0 {
             return Ok(None);
         }
-        let known = row.ok_or(WireError::LeftOut(flags));
-        let limit = if flags & SAME_LIMIT == 0 { self.limit()? } else { known?.0.limit };
-        let quota = if flags & SAME_QUOTA == 0 { self.quota()? } else { known?.0.quota };
-        let window = if flags & SAME_WINDOW == 0 { self.window()? } else { known?.1 };
-        let key = Key { limit, quota };
+
+        let (key, window) = self.key_and_window(flags, row)?;
         let version = self.number()?;
         let is_to_one = flags & TO_ONE != 0;
         let share = if is_to_one { Some(self.number()?) } else { None };
+
         let count = self.count(MAX_ENCODED_CLASSES, MIN_CLASS)?;
         let mut classes = Vec::with_capacity(count);
         for _ in 0..count {
             let class = ClassId::from_bits(u32::from_be_bytes(self.array()?));
-            let used = self.number()?;
-            let (used, is_short) = (used / 2, used % 2 == 1);
+            let used_and_flag = self.number()?;
+            let used = used_and_flag / 2;
+            let is_short = used_and_flag % 2 == 1;
             let asked = used.checked_add(self.number()?).ok_or(WireError::Number)?;
             let can = self.number()?;
             let taken = if is_to_one { unzigzag(self.number()?) } else { 0 };

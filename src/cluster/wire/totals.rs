@@ -9,7 +9,7 @@
 //!         | 96 unplaced: total asked | 112 hand over | 128 handed over: callers seats | 144 received: callers
 //! ```
 
-use super::fields::{Reader, SAME_LIMIT, SAME_QUOTA, SAME_WINDOW, WireError, put_limit, put_quota, put_time, same_as};
+use super::fields::{Reader, SAME_LIMIT, SAME_QUOTA, SAME_WINDOW, WireError, put_key_and_window, same_as};
 use crate::ledger::{CallerOp, CallerUpdate};
 use crate::message::leb128::put_number;
 use crate::quota::{CallerId, Key, WindowId};
@@ -30,7 +30,7 @@ const RECEIVED: u8 = 0x90;
 /// payload, which are omitted if they match.
 pub(super) fn fields(totals: &CallerUpdate, previous: Option<(Key, WindowId)>) -> Vec<u8> {
     let left_out = same_as(previous, totals.key, totals.window);
-    let (say, numbers) = match totals.say {
+    let (code, operands) = match totals.say {
         CallerOp::Ask { need, want } => (ASK, [Some(need), Some(want)]),
         CallerOp::Recall => (RECALL, [None, None]),
         CallerOp::Give { left, denied, alone } => (if alone { GIVE_ALONE } else { GIVE }, [Some(left), Some(denied)]),
@@ -41,20 +41,18 @@ pub(super) fn fields(totals: &CallerUpdate, previous: Option<(Key, WindowId)>) -
         CallerOp::HandedOver { callers, seats } => (HANDED_OVER, [Some(callers), Some(seats)]),
         CallerOp::Received { callers } => (RECEIVED, [Some(callers), None]),
     };
-    let mut out = vec![say | left_out];
-    if left_out & SAME_LIMIT == 0 {
-        put_limit(totals.key.limit, &mut out);
-    }
-    if left_out & SAME_QUOTA == 0 {
-        put_quota(totals.key.quota, &mut out);
-    }
-    if left_out & SAME_WINDOW == 0 {
-        put_time(totals.window.start(), &mut out);
-    }
+
+    let mut out = vec![code | left_out];
+    put_key_and_window(totals.key, totals.window, left_out, &mut out);
     out.extend_from_slice(&totals.caller.bits().to_be_bytes());
-    let owed = Some(totals.owed).filter(|owed| *owed > 0);
-    let numbers = [Some(totals.given), Some(totals.had)].into_iter().chain(numbers).chain([owed]);
-    numbers.flatten().for_each(|it| put_number(it, &mut out));
+    put_number(totals.given, &mut out);
+    put_number(totals.had, &mut out);
+    for operand in operands.into_iter().flatten() {
+        put_number(operand, &mut out);
+    }
+    if totals.owed > 0 {
+        put_number(totals.owed, &mut out);
+    }
     out
 }
 
@@ -63,19 +61,18 @@ impl Reader<'_> {
     /// one's. Returns `None` if the operation code is from a later release.
     pub(super) fn totals(&mut self, previous: &mut Option<(Key, WindowId)>) -> Result<Option<CallerUpdate>, WireError> {
         let flags = self.byte()?;
-        let known = previous.ok_or(WireError::LeftOut(flags));
-        let limit = if flags & SAME_LIMIT == 0 { self.limit()? } else { known?.0.limit };
-        let quota = if flags & SAME_QUOTA == 0 { self.quota()? } else { known?.0.quota };
-        let window = if flags & SAME_WINDOW == 0 { self.window()? } else { known?.1 };
-        *previous = Some((Key { limit, quota }, window));
+        let (key, window) = self.key_and_window(flags, *previous)?;
+        *previous = Some((key, window));
+
         let caller = CallerId::from_bits(u128::from_be_bytes(self.array()?));
         let given = self.number()?;
         let had = self.number()?;
+
         let say = match flags & !(SAME_LIMIT | SAME_QUOTA | SAME_WINDOW) {
             ASK => CallerOp::Ask { need: self.number()?, want: self.number()? },
             RECALL => CallerOp::Recall,
-            say @ (GIVE | GIVE_ALONE) => {
-                CallerOp::Give { left: self.number()?, denied: self.number()?, alone: say == GIVE_ALONE }
+            code @ (GIVE | GIVE_ALONE) => {
+                CallerOp::Give { left: self.number()?, denied: self.number()?, alone: code == GIVE_ALONE }
             }
             RETURN => CallerOp::Return { left: self.number()? },
             FULL => CallerOp::Full,
@@ -85,7 +82,8 @@ impl Reader<'_> {
             RECEIVED => CallerOp::Received { callers: self.number()? },
             _ => return Ok(None),
         };
+
         let owed = if self.0.is_empty() { 0 } else { self.number()? };
-        Ok(Some(CallerUpdate { key: Key { limit, quota }, window, caller, given, had, owed, say }))
+        Ok(Some(CallerUpdate { key, window, caller, given, had, owed, say }))
     }
 }

@@ -126,10 +126,12 @@ impl Api {
         if let Some(path) = &config.ca_file {
             add_certificates(&mut roots, path).map_err(|error| format!("{}: {error}", path.display()))?;
         }
+
         #[allow(deprecated)] // ring has no post-quantum key exchange, but builds with only a C compiler.
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let tls = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
         let tls = tls.map_err(|error| error.to_string())?.with_root_certificates(roots).with_no_client_auth();
+
         let mut connector = HttpConnector::new();
         connector.enforce_http(false);
         connector.set_connect_timeout(Some(REQUEST_TIMEOUT));
@@ -165,12 +167,14 @@ impl Api {
         let KubeConfig { api, namespace, selector, token_file, .. } = &self.config;
         let selector = percent_encode(selector);
         let url = format!("{api}/api/v1/namespaces/{namespace}/pods?labelSelector={selector}{query}");
+
         let mut request =
             Request::get(url).header(header::ACCEPT, "application/json").header(header::USER_AGENT, USER_AGENT);
         if let Some(path) = token_file {
             request = request.header(header::AUTHORIZATION, bearer(path).await?);
         }
         let request = request.body(Empty::new()).map_err(unavailable)?;
+
         let response = tokio::time::timeout(REQUEST_TIMEOUT, self.client.request(request)).await;
         let response = response.map_err(|_| unavailable("no response within 5 s"))?.map_err(|error| {
             match std::error::Error::source(&error) {
@@ -178,6 +182,7 @@ impl Api {
                 None => unavailable(error),
             }
         })?;
+
         match response.status() {
             status if status.is_success() => Ok(response),
             StatusCode::GONE => Err(ApiError::Expired),
@@ -244,6 +249,7 @@ impl Watch {
                 }
                 return read(&line);
             }
+
             if self.buffer.len() > MAX_LINE {
                 return Err(unavailable("a watch event is too long"));
             }
@@ -287,6 +293,7 @@ async fn bearer(path: &Path) -> Result<http::HeaderValue, ApiError> {
     let read = path.to_owned();
     let token = tokio::task::spawn_blocking(move || std::fs::read_to_string(read)).await.map_err(unavailable)?;
     let token = token.map_err(|error| unavailable(format!("{}: {error}", path.display())))?;
+
     let mut value = http::HeaderValue::try_from(format!("Bearer {}", token.trim())).map_err(unavailable)?;
     value.set_sensitive(true);
     Ok(value)

@@ -48,6 +48,7 @@ pub fn read(bytes: &[u8], port: u16) -> Answer {
     if let Ok((list, _)) = api::read_list(bytes) {
         pods.list(list);
     }
+
     for line in bytes.split_inclusive(|byte| *byte == b'\n') {
         match api::read(line) {
             Ok(WatchItem::Event(event, _)) => _ = pods.apply(event),
@@ -133,12 +134,14 @@ impl<N: Net> Kube<N> {
     async fn watch(&self, state: &mut WatchState) -> Result<(), ApiError> {
         let every = if state.joined { LOOKUP_EVERY } else { LOOKUP_EVERY_JOINING };
         let every = state.pods.until_next_deadline().map_or(every, |deadline| deadline.min(every));
+
         let Some(version) = state.version.clone() else {
             let (pods, version) = self.api.list().await?;
             state.pods.list(pods);
             state.version = Some(version);
             return Ok(());
         };
+
         let mut until = Instant::now() + every;
         if state.watch.is_none() {
             state.watch = Some(self.api.watch(&version).await?);
@@ -153,6 +156,7 @@ impl<N: Net> Kube<N> {
                 );
             }
         }
+
         let mut has_changed = false;
         loop {
             let Some(watch) = &mut state.watch else { return Ok(()) };
@@ -189,9 +193,11 @@ impl<N: Net> Kube<N> {
         state.watch = None;
         state.version = None;
         state.retry_at = Some(Instant::now() + RETRY_AFTER);
+
         let Some(dns) = &self.dns else {
             return Err(Unanswered { why: error.to_string(), resolve });
         };
+
         let since = {
             let mut fallback = self.lock_fallback();
             let since = fallback.as_ref().map_or(now, |fallback| fallback.since);
@@ -199,7 +205,8 @@ impl<N: Net> Kube<N> {
                 Some(Fallback { since, why: error.to_string(), meanwhile: MEANWHILE.into(), resolve: resolve.clone() });
             since
         };
-        if state.warned_at.is_none_or(|said| said.elapsed() >= WARN_EVERY) {
+
+        if state.warned_at.is_none_or(|warned_at| warned_at.elapsed() >= WARN_EVERY) {
             state.warned_at = Some(Instant::now());
             let since_unix_ms = since.unix_ms();
             warn!(
@@ -207,6 +214,7 @@ impl<N: Net> Kube<N> {
                 "cannot watch pods through the Kubernetes API, so {MEANWHILE}. To fix: {resolve}"
             );
         }
+
         dns.ask(now).await
     }
 
@@ -238,6 +246,7 @@ impl<N: Net> Discovery for Kube<N> {
                 return dns.ask(now).await;
             }
         }
+
         match self.wait_for_pods(state, now).await {
             Ok(answer) => Ok(answer),
             // Retry once: resume a broken watch, or list the pods again if the resource version has expired.
@@ -267,7 +276,9 @@ impl<N: Net> Discovery for Kube<N> {
     }
 
     fn prefer_family_of(&self, own: IpAddr) {
-        self.dns.iter().for_each(|dns| dns.prefer_family_of(own));
+        if let Some(dns) = &self.dns {
+            dns.prefer_family_of(own);
+        }
         // Only a lookup holds the lock, and none has started.
         if let Ok(mut state) = self.state.try_lock() {
             state.pods.family = Some(own);

@@ -120,7 +120,8 @@ impl Pod {
     fn ip(&self, family: Option<IpAddr>) -> Option<IpAddr> {
         let parse = |text: &str| text.parse::<IpAddr>().ok().map(|ip| ip.to_canonical());
         let mut all = self.status.pod_ips.iter().flatten().filter_map(|entry| parse(&entry.ip));
-        family.and_then(|own| all.find(|ip| ip.is_ipv4() == own.is_ipv4())).or_else(|| parse(&self.status.pod_ip))
+        let of_family = family.and_then(|own| all.find(|ip| ip.is_ipv4() == own.is_ipv4()));
+        of_family.or_else(|| parse(&self.status.pod_ip))
     }
 
     fn containers(&self) -> &[Container] {
@@ -156,7 +157,8 @@ impl Pod {
     /// name, or the sole main container if all others have exited.
     fn ended_by(&self, name: Option<&str>) -> Option<Timestamp> {
         self.ended().or_else(|| {
-            let named = self.containers().iter().chain(self.auxiliary_containers()).find(|it| Some(&*it.name) == name);
+            let mut all = self.containers().iter().chain(self.auxiliary_containers());
+            let named = all.find(|container| Some(&*container.name) == name);
             let container = named.or_else(|| match self.containers() {
                 [only] if self.auxiliary_containers().all(|other| other.ended().is_some()) => Some(only),
                 _ => None,
@@ -227,24 +229,28 @@ impl Pods {
     /// Applies an event. Returns whether the discovery result changed.
     pub(super) fn apply(&mut self, event: Event) -> bool {
         let before = (self.listed(), self.ended.clone());
+
         let (Event::Applied(pod) | Event::Deleted(pod)) = &event;
         let uid = pod.metadata.uid.clone();
         let container = pod.spec.quotum_container(self.container.as_deref(), self.port);
         if let (Some(ip), Some(by)) = (pod.ip(self.family), pod.ended_by(container)) {
-            let end = self.ended.entry(uid.clone()).or_insert((SocketAddr::new(ip, self.port), by));
-            end.1 = end.1.max(by);
+            let (_, ended_by) = self.ended.entry(uid.clone()).or_insert((SocketAddr::new(ip, self.port), by));
+            *ended_by = by.max(*ended_by);
         }
+
         match event {
             Event::Applied(pod) => _ = self.by_uid.insert(uid, pod),
             Event::Deleted(_) => _ = self.by_uid.remove(&uid),
         }
+
         while self.ended.len() > MAX_ENDED {
-            let oldest =
-                self.ended.iter().filter(|(uid, _)| !self.by_uid.contains_key(*uid)).min_by_key(|(_, end)| end.1);
+            let deleted = self.ended.iter().filter(|(uid, _)| !self.by_uid.contains_key(*uid));
+            let oldest = deleted.min_by_key(|(_, (_, ended_by))| *ended_by);
             let Some((oldest, _)) = oldest.or_else(|| self.ended.iter().next()) else { break };
             let oldest = oldest.clone();
             self.ended.remove(&oldest);
         }
+
         before != (self.listed(), self.ended.clone())
     }
 

@@ -19,6 +19,7 @@ impl Spec {
         let containers = || [&self.containers, &self.init_containers].into_iter().flatten().flatten();
         let mut named = containers().filter_map(|container| container.env.0.as_deref());
         let name = named.next().or(default)?;
+
         let with_port = containers().filter(|container| container.declares(port)).map(|container| &*container.name);
         named.chain(with_port).all(|other| other == name).then_some(name)
     }
