@@ -157,9 +157,15 @@ fn add_unusable(shown: &mut PodStatus, limiter: &Limiter) {
         if !shown.closed.iter().any(|closed| *closed.who == *found.limit) {
             shown.unusable.push((&found.describe(limiter.now())).into());
         }
-        let limits = shown.limits.iter_mut().filter(|it| found.kind == Kind::Missing && *it.limit_id == *found.limit);
-        for quota in limits.flat_map(|it| &mut it.quotas).filter(|it| it.quota == found.quota.to_string()) {
-            quota.unusable = Some(found.amount).min(quota.remaining);
+        if found.kind != Kind::Missing {
+            continue;
+        }
+
+        let limits = shown.limits.iter_mut().filter(|limit| *limit.limit_id == *found.limit);
+        for quota in limits.flat_map(|limit| &mut limit.quotas) {
+            if quota.quota == found.quota.to_string() {
+                quota.unusable = Some(found.amount).min(quota.remaining);
+            }
         }
     }
 }
@@ -168,11 +174,13 @@ fn add_unusable(shown: &mut PodStatus, limiter: &Limiter) {
 pub fn status(pod: &dyn AdminPod) -> PodStatus {
     let limiter = pod.limiter();
     let status = limiter.status();
+
     let mut shown = PodStatus::from(&status);
     shown.would_refuse = pod.telemetry().dry_run().list(&status);
     shown.now_unix_ms = limiter.now().unix_ms();
     shown.reclaimed = limiter.with_ledger(|ledger, _| ledger.reclaimed());
     shown.closed = limiter.with_ledger(|ledger, now| ledger.closed(now)).iter().map(Into::into).collect();
+
     limiter.with_ledger(|ledger, now| {
         let fleet = ledger.fleet();
         let heard = fleet.roster.peers().filter(|(id, _)| fleet.is_heard_by_peer(*id, now));
@@ -183,33 +191,25 @@ pub fn status(pod: &dyn AdminPod) -> PodStatus {
         shown.first_window = settings::name_of(&fleet.roster.first_window(), &settings::FIRST_WINDOW);
         shown.on_silence = settings::name_of(&fleet.roster.on_silence(), &settings::ON_SILENCE);
     });
+
     if let Some(preset) = limiter.preset() {
         let lost_pods = Some(limiter.with_ledger(|ledger, _| ledger.fleet().roster.lost_pods()));
         shown.preset = preset.name().to_owned();
         shown.preset_exceptions = Choices { lost_pods, ..pod.choices() }.exceptions(preset);
     }
+
     add_unusable(&mut shown, &limiter);
     shown.sites = sites(&limiter, &status);
     shown.ready &= !pod.is_draining();
     shown.leaving |= pod.is_draining();
     shown.add_slots(&limiter.slot_limits());
-    let pauses = pauses(&limiter);
-    let deployments_by_limit = deployments_by_limit(&limiter);
-    let mut learned = LearnedLimit::all(&limiter, deployments_by_limit.keys().copied());
-    for limit in &mut shown.limits {
-        let all = deployments_by_limit.get(limit.limit_id.as_str());
-        limit.deployments = all.map(|all| all.iter().map(|handle| handle.deployment().to_owned()).collect());
-        limit.upstream_paused_ms = pauses.get(&limit.limit_id).map(|left| telemetry::ms(*left));
-        limit.underused_percent = limiter.with_ledger(|ledger, now| ledger.underused_percent(&limit.limit_id, now));
-        limit.excess = super::excess::of(&limiter, limit, |id| pod.reserves_bound(id));
-        limit.unexpected_429s = all.and_then(|all| all[0].rejections().unexpected(limiter.now()));
-        limit.learned = learned.remove(&limit.limit_id).unwrap_or_default();
-        limit.classes = all.map_or_else(Vec::new, |all| classes(&limiter, all[0]));
-    }
+    complete_limits(&mut shown.limits, &limiter, pod);
+
     if let Some(cluster) = pod.cluster() {
         shown.discovery_fallback = cluster.fallback().map(Into::into);
         shown.gossip = Some(cluster.stats().into());
     }
+
     shown.config_refused = pod.telemetry().reload_states().summary();
     shown.credentials_failing = pod.telemetry().credential_states().summary();
     shown.issuers = pod.telemetry().issuers().list();
@@ -224,14 +224,34 @@ pub fn status(pod: &dyn AdminPod) -> PodStatus {
     });
     shown.held_by_bounds =
         pod.telemetry().held_by_bounds.list(|[each, who], requests| HeldCaller { each, who, requests });
+
     shown.traffic = pod.telemetry().requests().recent();
     shown.callers = pod.telemetry().callers().list();
     shown.budgets = pod.budgets();
     let long = limiter.long_windows().filter(|long| !long.limits.is_empty());
     shown.counted_since_unix_ms = long.map(|long| long.counted_since.unix_ms());
     shown.decision_ns = Some(pod.telemetry().decisions());
+
     pod.complete(&mut shown);
     shown
+}
+
+/// Adds the fields of each limit that the ledger's status does not have.
+fn complete_limits(limits: &mut [telemetry::Limit], limiter: &Limiter, pod: &dyn AdminPod) {
+    let pauses = pauses(limiter);
+    let deployments_by_limit = deployments_by_limit(limiter);
+    let mut learned = LearnedLimit::all(limiter, deployments_by_limit.keys().copied());
+
+    for limit in limits {
+        let all = deployments_by_limit.get(limit.limit_id.as_str());
+        limit.deployments = all.map(|all| all.iter().map(|handle| handle.deployment().to_owned()).collect());
+        limit.upstream_paused_ms = pauses.get(&limit.limit_id).map(|left| telemetry::ms(*left));
+        limit.underused_percent = limiter.with_ledger(|ledger, now| ledger.underused_percent(&limit.limit_id, now));
+        limit.excess = super::excess::of(limiter, limit, |id| pod.reserves_bound(id));
+        limit.unexpected_429s = all.and_then(|all| all[0].rejections().unexpected(limiter.now()));
+        limit.learned = learned.remove(&limit.limit_id).unwrap_or_default();
+        limit.classes = all.map_or_else(Vec::new, |all| classes(limiter, all[0]));
+    }
 }
 
 /// Returns the pod's metrics as OpenMetrics text.
@@ -239,6 +259,7 @@ pub fn metrics(pod: &dyn AdminPod) -> String {
     let limiter = pod.limiter();
     let telemetry = pod.telemetry();
     let cluster = pod.cluster();
+
     if let Some(cluster) = &cluster {
         telemetry.set_discovery_fallback(cluster.fallback().is_some());
     }
@@ -247,21 +268,26 @@ pub fn metrics(pod: &dyn AdminPod) -> String {
     *telemetry.usage_log.lock().ignore_poison() = limiter.usage_log().unwrap_or_default();
     *telemetry.silent_peers.lock().ignore_poison() = limiter.silent_peers();
     *telemetry.below_limit.lock().ignore_poison() = limiter.rejected_below_limit();
+
     telemetry.set_slots(limiter.slot_limits());
     telemetry.unplaced(limiter.unplaced());
     telemetry.learned(LearnedLimit::all(&limiter, deployments_by_limit(&limiter).into_keys()));
     let shared =
         deployments_by_limit(&limiter).into_iter().map(|(limit, all)| (limit.to_owned(), classes(&limiter, all[0])));
     telemetry.set_classes(shared.filter(|(_, classes)| !classes.is_empty()).collect());
+
     let stats = cluster.map(|cluster| cluster.stats());
     telemetry.set_gossip_traffic(stats.as_ref().map(traffic).unwrap_or_default());
     let rejected = stats.map(|stats| stats.frames_rejected).unwrap_or_default();
-    let (mut status, reclaimed) = (limiter.status(), limiter.with_ledger(|ledger, _| ledger.reclaimed()));
+
+    let mut status = limiter.status();
+    let reclaimed = limiter.with_ledger(|ledger, _| ledger.reclaimed());
     // A pod whose share is reclaimed must not raise the alert that it blocks the others.
     status.blocked.retain(|block| !reclaimed.contains(&block.who) || block.why.starts_with(Blocked::NO_USAGE_SHARE));
     telemetry.reclaimed.set(reclaimed.len() as i64);
     *telemetry.takeovers.lock().ignore_poison() = takeovers(&limiter);
     telemetry.set_sites(sites(&limiter, &status));
+
     telemetry.render(&status, &pauses(&limiter), &rejected)
 }
 
@@ -302,7 +328,9 @@ fn classes(limiter: &Limiter, deployment: &Handle) -> Vec<Class> {
     let mut classes: Vec<Class> = limiter.classes(deployment.deployment()).iter().map(Class::from).collect();
     for class in &mut classes {
         let guaranteed = limiter.guaranteed(deployment.deployment(), &class.name);
-        class.quotas.iter_mut().zip(guaranteed).for_each(|(quota, guaranteed)| quota.guaranteed = guaranteed);
+        for (quota, guaranteed) in class.quotas.iter_mut().zip(guaranteed) {
+            quota.guaranteed = guaranteed;
+        }
     }
     classes
 }
@@ -362,9 +390,14 @@ async fn show_status(State(pod): State<Arc<dyn AdminPod>>, request: Request) -> 
     let mut status = status(&*pod);
     if !is_trusted(&*pod, &request) {
         // Untrusted clients see the totals for each kind of caller, but not the names of individual callers.
-        status.callers.iter_mut().for_each(|kind| kind.busiest.clear());
-        status.would_refuse.iter_mut().for_each(|limit| limit.callers.clear());
+        for kind in &mut status.callers {
+            kind.busiest.clear();
+        }
+        for limit in &mut status.would_refuse {
+            limit.callers.clear();
+        }
     }
+
     let status = serde_json::to_string_pretty(&status).expect("all map keys are strings");
     text(StatusCode::OK, "application/json", status + "\n")
 }
@@ -406,6 +439,7 @@ async fn forget(State(pod): State<Arc<dyn AdminPod>>, request: Request) -> Respo
     if !is_trusted(&*pod, &request) {
         return unauthorized(&*pod, "forget a replica");
     }
+
     let wrong = || {
         let message = "Send {\"replica\": \"<id or address>\"} as JSON.";
         refusal::invalid(StatusCode::BAD_REQUEST, message, Some("replica"), None)
@@ -413,6 +447,7 @@ async fn forget(State(pod): State<Arc<dyn AdminPod>>, request: Request) -> Respo
     let Ok(body) = axum::body::to_bytes(request.into_body(), MAX_BODY).await else { return wrong() };
     let Ok(body) = serde_json::from_slice::<Value>(&body) else { return wrong() };
     let Some(replica) = body["replica"].as_str() else { return wrong() };
+
     match pod.limiter().forget(replica) {
         Ok(forgotten) => {
             tracing::info!(event = "forgotten", replica = %forgotten, "an operator declared the replica dead");

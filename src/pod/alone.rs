@@ -59,7 +59,7 @@ pub fn apply_first_window(limiter: &Limiter, first_window: FirstWindow) {
 
 /// Warns if a pod without seeds has `first_window: wait` or `never_exceed`, and no state that outlives it.
 pub fn log_ignored_wait(limiter: &Limiter, first_window: FirstWindow, has_state: bool) {
-    if let Some(problem) = ignored_wait(limiter.preset(), first_window).filter(|_| !has_state) {
+    if !has_state && let Some(problem) = ignored_wait(limiter.preset(), first_window) {
         tracing::warn!(
             event = "first_window_ignored",
             "{problem}. To keep its usage, set QUOTUM_STATE_DIR (node.state_dir)"
@@ -77,6 +77,7 @@ pub fn drive(limiter: Limiter) -> impl Future<Output = ()> {
 async fn run(limiter: Limiter) {
     let mut closing = tokio::time::interval(CLOSE_EVERY);
     closing.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+
     loop {
         let due = limiter.with_ledger(|ledger, now| {
             // There are no peers, so outgoing messages are dropped.
@@ -90,7 +91,9 @@ async fn run(limiter: Limiter) {
                     ledger.close_all_old(now);
                     (std::iter::from_fn(|| ledger.poll_note()).collect::<Vec<_>>(), now)
                 });
-                notes.iter().for_each(|note| log_note(note, now));
+                for note in &notes {
+                    log_note(note, now);
+                }
             }
             () = poll_fn(|cx| limiter.poll_work(cx)) => {}
             () = tokio::time::sleep(due.unwrap_or(Duration::MAX)) => {

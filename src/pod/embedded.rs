@@ -80,32 +80,45 @@ impl Pod {
             let problem = "the limiter has no preset. Build it with Builder::from_env, or unset this variable";
             return Err(invalid(PRESET_VARIABLE, problem.to_owned()));
         }
+
         let with_preset = |name: &str| match name {
             PRESET_VARIABLE => limiter.preset().map(|preset| preset.name().to_owned()),
             _ => environment(name),
         };
-        let ((config, key_file), linger) = (settings::cluster(&with_preset)?, settings::linger(&environment)?);
-        let (mut listener, credentials_file) = (None, settings::admin_credentials_file(&environment)?);
+        let (config, key_file) = settings::cluster(&with_preset)?;
+        let linger = settings::linger(&environment)?;
+        let credentials_file = settings::admin_credentials_file(&environment)?;
+
+        let mut listener = None;
         if let Some(address) = settings::admin(&environment)? {
             let failed = |error| invalid("QUOTUM_ADMIN_LISTEN", format!("cannot listen at {address}: {error}"));
             listener = Some(TcpListener::bind(address).await.map_err(failed)?);
         }
+
         if settings::state_dir(&environment).is_some() && limiter.usage_log().is_none() {
             let problem = "the limiter has no state directory. Build it with Builder::from_env, or unset this variable";
             return Err(invalid("QUOTUM_STATE_DIR", problem.to_owned()));
         }
+
         let lost_pods = settings::lost_pods(&environment)?;
         Choices::of_gossip(&config, lost_pods).log_warnings(limiter.preset());
         if let Some(lost_pods) = lost_pods {
             limiter.set_lost_pods(lost_pods);
         }
+
         let mut pod = Self::start_with(limiter, config, listener.as_ref()).await.map_err(name_variable)?.linger(linger);
-        pod = credentials_file.into_iter().fold(pod, Self::admin_credentials_file);
-        if let Some((path, cluster)) = key_file.zip(pod.cluster.as_ref()) {
+        if let Some(path) = credentials_file {
+            pod = pod.admin_credentials_file(path);
+        }
+
+        if let Some(path) = key_file
+            && let Some(cluster) = &pod.cluster
+        {
             let files = Files::new(vec![Reread::key_file(path, cluster)], reread::log);
             files.report_to(&pod.state.telemetry);
             pod.tasks.spawn(files.watch(|| true));
         }
+
         if let Some(listener) = listener {
             let endpoints = admin::router(pod.state.clone()).into_make_service_with_connect_info::<SocketAddr>();
             pod.tasks.spawn(async move { _ = axum::serve(listener, endpoints).await });
@@ -120,7 +133,9 @@ impl Pod {
     /// # Errors
     /// As [`Cluster::join`].
     pub async fn start(limiter: &Limiter, config: ClusterConfig) -> Result<Self, JoinError> {
-        if let Some(preset) = limiter.preset().filter(|_| config.seeds != Seeds::Alone) {
+        if let Some(preset) = limiter.preset()
+            && config.seeds != Seeds::Alone
+        {
             for exception in Choices::of_gossip(&config, None).exceptions(preset) {
                 tracing::warn!(
                     event = "config_remark",
@@ -139,7 +154,9 @@ impl Pod {
         admin: Option<&TcpListener>,
     ) -> Result<Self, JoinError> {
         let choices = Choices::of_gossip(&config, None);
-        let (mut tasks, mut cluster) = (JoinSet::new(), None);
+
+        let mut tasks = JoinSet::new();
+        let mut cluster = None;
         if config.seeds == Seeds::Alone {
             alone::apply_first_window(limiter, config.first_window);
             alone::log_unshared();
@@ -148,6 +165,7 @@ impl Pod {
         } else {
             cluster = Some(Arc::new(startup::join(limiter, config, admin).await?));
         }
+
         let state = Arc::new(State {
             limiter: Mutex::new(limiter.clone()),
             cluster: cluster.as_ref().map(Arc::downgrade).unwrap_or_default(),
@@ -156,6 +174,7 @@ impl Pod {
             credentials_file: OnceLock::new(),
             choices,
         });
+
         tasks.spawn(admin::keep_history(state.clone()));
         let estimates = Arc::new(CallerEstimates::for_preset(limiter.preset()));
         Ok(Self { state, cluster, estimates, linger: Duration::ZERO, tasks })
@@ -222,7 +241,8 @@ impl Pod {
     /// Returns a future that begins the shutdown: it fails `/readyz`, tells the peers, lingers, and starts to hand this
     /// pod's quota over. When it completes, stop accepting requests, finish those in flight, and call [`Pod::leave`].
     pub fn drain(&self) -> impl Future<Output = ()> + Send + use<> {
-        let (state, linger) = (Arc::clone(&self.state), self.linger);
+        let state = Arc::clone(&self.state);
+        let linger = self.linger;
         async move {
             state.is_draining.store(true, Ordering::Relaxed);
             shutdown::begin(&state.limiter(), state.cluster().as_deref(), linger, || ()).await;
@@ -234,7 +254,8 @@ impl Pod {
     /// # Errors
     /// If the signal handlers cannot be installed.
     pub fn drain_on_signal(&self) -> io::Result<impl Future<Output = ()> + Send + use<>> {
-        let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+        let mut terminate = signal(SignalKind::terminate())?;
+        let mut interrupt = signal(SignalKind::interrupt())?;
         let drain = self.drain();
         Ok(async move {
             tokio::select! {

@@ -9,6 +9,7 @@ use crate::{Limiter, Unit};
 pub(super) fn of(limiter: &Limiter, limit: &Limit, reserves_bound: impl Fn(&str) -> bool) -> Option<Excess> {
     let excess = limiter.with_ledger(|ledger, now| ledger.excess(&limit.limit_id, now))?;
     let unit = excess.quota.unit();
+
     let is_bound = limit.deployments.iter().flatten().all(|id| reserves_bound(id));
     let mut resolve = advice(limit, unit, is_bound);
     resolve += match limiter.with_ledger(|ledger, _| ledger.lost_pods()) {
@@ -16,6 +17,7 @@ pub(super) fn of(limiter: &Limiter, limit: &Limit, reserves_bound: impl Fn(&str)
         LostPods::Reclaim => " With `lost_pods: reclaim`, a pod that was cut off can also cause it.",
         LostPods::Failover => " With `lost_pods: failover`, a pod or site that was cut off can also cause it.",
     };
+
     Some(Excess {
         quota: excess.quota.to_string(),
         unit: unit.name().to_owned(),
@@ -36,7 +38,9 @@ fn advice(limit: &Limit, unit: Unit, is_bound: bool) -> String {
         (counts_output, "send `max_tokens` with every request"),
         (counts_input && is_bound, "leave room for server-side history and tools, which have no bound"),
     ];
-    match Vec::from_iter(steps.into_iter().filter_map(|(applies, step)| applies.then_some(step))).as_slice() {
+
+    let steps = Vec::from_iter(steps.into_iter().filter_map(|(applies, step)| applies.then_some(step)));
+    match steps.as_slice() {
         [] => "Check whether the limit or its mode has changed, or a live pod was declared dead.".to_owned(),
         [step] => format!("To prevent it, {step}."),
         [steps @ .., last] => format!("To prevent it, {}, and {last}.", steps.join(", ")),

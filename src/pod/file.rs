@@ -62,11 +62,13 @@ pub fn text(path: &Path, bytes: Vec<u8>) -> Result<String, FileError> {
     if is_wide {
         return Err(FileError::unusable(path, "is in UTF-16; save it as UTF-8"));
     }
+
     let text = String::from_utf8(bytes).map_err(|error| {
         let before = &error.as_bytes()[..error.utf8_error().valid_up_to()];
         let line = before.iter().filter(|byte| **byte == b'\n').count() + 1;
         FileError::unusable(path, format!("is not in UTF-8: line {line} holds a character of another encoding, such as Windows-1252; save it as UTF-8"))
     })?;
+
     Ok(match text.strip_prefix('\u{feff}') {
         Some(rest) => rest.to_owned(),
         None => text,

@@ -55,6 +55,7 @@ impl Pods {
         let (Some(host), Some(port)) = (env("KUBERNETES_SERVICE_HOST"), env("KUBERNETES_SERVICE_PORT")) else {
             return Err(ApiServerError::NotInKubernetes);
         };
+
         let host = if host.contains(':') { format!("[{host}]") } else { host };
         let container = env("QUOTUM_CONTAINER");
         let namespace = match env("QUOTUM_NAMESPACE") {
@@ -64,6 +65,7 @@ impl Pods {
                 file::text(path.as_ref(), file::read(path.as_ref())?)?.trim().to_owned()
             }
         };
+
         Ok(Self { selector, namespace, api: format!("https://{host}:{port}"), container })
     }
 
@@ -86,6 +88,7 @@ impl Pods {
             token_file: Some(format!("{SERVICE_ACCOUNT}/token").into()),
             ca_file: Some(format!("{SERVICE_ACCOUNT}/ca.crt").into()),
         };
+
         let kube = match host {
             Some(host) => Kube::new(Arc::new(UdpNet), host, port, config),
             None => Kube::by_labels(port, config),

@@ -29,19 +29,29 @@ const FORWARDING: [&str; 10] = [
 /// Returns whether a request comes from this machine, and shows no sign of a relay or of another site's page.
 pub(super) fn is_local(request: &Request) -> bool {
     let from = request.extensions().get::<ConnectInfo<SocketAddr>>().map(|from| from.ip().to_canonical());
+    // Istio's sidecar connects from 127.0.0.6.
+    if !from.is_some_and(|ip| ip == Ipv4Addr::LOCALHOST || ip == Ipv6Addr::LOCALHOST) {
+        return false;
+    }
+
+    let is_forwarding = |name: &str| FORWARDING.iter().any(|start| name.starts_with(start));
+    if request.headers().keys().any(|name| is_forwarding(name.as_str())) {
+        return false;
+    }
+
     let all = |name| request.headers().get_all(name).iter().map(|value| value.to_str().unwrap_or_default());
     let hosts = || all(header::HOST).chain(request.uri().authority().map(Authority::as_str));
     let is_own = |origin: &str| hosts().any(|host| origin.strip_prefix("http://") == Some(host));
-    // Istio's sidecar connects from 127.0.0.6.
-    from.is_some_and(|ip| ip == Ipv4Addr::LOCALHOST || ip == Ipv6Addr::LOCALHOST)
-        && !request.headers().keys().any(|name| FORWARDING.iter().any(|start| name.as_str().starts_with(start)))
-        && hosts().all(is_local_host)
-        && all(header::ORIGIN).all(is_own)
+    hosts().all(is_local_host) && all(header::ORIGIN).all(is_own)
 }
 
 /// Accepts loopback on any port, and a name with neither a dot nor a port, as hand-written clients send.
 fn is_local_host(text: &str) -> bool {
-    let Some(authority) = text.parse::<Authority>().ok().filter(|_| !text.contains('@')) else { return false };
+    if text.contains('@') {
+        return false;
+    }
+    let Ok(authority) = text.parse::<Authority>() else { return false };
+
     let host = authority.host().trim_matches(['[', ']']);
     host.eq_ignore_ascii_case("localhost")
         || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
@@ -77,6 +87,9 @@ pub(crate) fn presented(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
     });
     let names = ["x-api-key", "api-key", "x-goog-api-key", "x-amz-security-token"];
     let keys = names.into_iter().filter_map(|name| headers.get(name).map(|value| value.as_bytes()));
+
+    // If a request has a quotum key, its other credentials are a provider's.
     let own = headers.get(KEY_HEADER).map(|value| value.as_bytes());
-    own.into_iter().chain(bearer.into_iter().chain(keys).filter(move |_| own.is_none()))
+    let others = own.is_none().then(|| bearer.into_iter().chain(keys));
+    own.into_iter().chain(others.into_iter().flatten())
 }

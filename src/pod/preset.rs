@@ -63,9 +63,15 @@ impl Choices {
 
     /// Returns the settings that differ from the preset, such as `lost_pods: keep` or `reserve: bound (east, west)`.
     pub(crate) fn exceptions(&self, preset: Preset) -> Vec<String> {
-        let mut all: Vec<_> = self.differences(preset).map(|it| format!("{}: {}", it.setting, it.value)).collect();
-        for (name, reserve) in RESERVE.into_iter().filter(|(_, it)| *it != Reserve::default_for(Some(preset))) {
-            let ids: BTreeSet<_> = self.reserves.iter().filter(|(_, it)| *it == reserve).map(|(id, _)| &**id).collect();
+        let mut all: Vec<_> =
+            self.differences(preset).map(|Difference { setting, value, .. }| format!("{setting}: {value}")).collect();
+
+        for (name, reserve) in RESERVE {
+            if reserve == Reserve::default_for(Some(preset)) {
+                continue;
+            }
+            let deployments = self.reserves.iter().filter(|(_, chosen)| *chosen == reserve);
+            let ids: BTreeSet<_> = deployments.map(|(id, _)| &**id).collect();
             let named = Vec::from_iter(ids.iter().copied().take(MAX_NAMED)).join(", ");
             match ids.len() {
                 0 => {}
@@ -89,6 +95,7 @@ impl Choices {
                 )
             })
         });
+
         let other = env(PRESET_VARIABLE).filter(|other| other != name);
         let other =
             other.map(|_| format!("{PRESET_VARIABLE} has no effect, because the program sets the preset {name}."));
@@ -97,7 +104,8 @@ impl Choices {
 
     /// Logs a warning for each variable of this process that contradicts the preset.
     pub fn log_warnings(&self, preset: Option<Preset>) {
-        for warning in preset.into_iter().flat_map(|preset| self.warnings(preset, &super::environment)) {
+        let Some(preset) = preset else { return };
+        for warning in self.warnings(preset, &super::environment) {
             tracing::warn!(event = "config_remark", "{warning}");
         }
     }

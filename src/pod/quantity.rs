@@ -20,16 +20,22 @@ const MAX_EXACT: f64 = 9e15;
 /// If the text is malformed or the value overflows. The message is meant for users.
 pub fn duration(text: &str) -> Result<Duration, String> {
     let (number, unit) = text.split_at(text.bytes().take_while(|c| c.is_ascii_digit() || *c == b'.').count());
-    let (unit, name) = (unit.trim(), unit.trim().to_ascii_lowercase());
+    let unit = unit.trim();
+    let name = unit.to_ascii_lowercase();
     let found = UNITS.iter().find(|(symbol, _, names)| match number {
         "" => names.contains(&&*name),
         _ => *symbol == unit || names.contains(&name.strip_suffix('s').unwrap_or(&name)),
     });
     let (_, ms_per_unit, _) = found.ok_or_else(|| no_duration(text))?;
+    if is_grouped(number) {
+        return Err(no_duration(text));
+    }
+
     let (whole, fraction) = number.split_once('.').unwrap_or((if number.is_empty() { "1" } else { number }, ""));
     let digits = format!("{whole}{fraction}").parse::<u64>().ok();
     let scale = u32::try_from(fraction.len()).ok().and_then(|places| 10_u64.checked_pow(places));
-    let (digits, scale) = digits.zip(scale).filter(|_| !is_grouped(number)).ok_or_else(|| no_duration(text))?;
+    let (digits, scale) = digits.zip(scale).ok_or_else(|| no_duration(text))?;
+
     let scaled = digits.checked_mul(*ms_per_unit).ok_or_else(|| format!("the duration `{text}` is too long"))?;
     if scaled % scale != 0 {
         return Err(format!("`{text}` is not a whole number of milliseconds"));
@@ -64,8 +70,11 @@ pub(crate) fn amount(text: &str) -> Option<f64> {
 
 /// Parses an [`amount`] that is a whole number.
 pub(crate) fn whole_amount(text: &str) -> Option<i64> {
-    let number = amount(text).filter(|number| number.fract() == 0.0 && number.abs() < MAX_EXACT);
-    number.filter(|_| !is_grouped(text.trim())).map(|number| number as i64)
+    if is_grouped(text.trim()) {
+        return None;
+    }
+    let number = amount(text)?;
+    (number.fract() == 0.0 && number.abs() < MAX_EXACT).then_some(number as i64)
 }
 
 #[cfg(test)]

@@ -63,6 +63,7 @@ impl Reread {
             last = hash;
             has_changed.then(|| found.and_then(&apply))
         };
+
         Self { what, poll: Box::new(poll), is_first: true, state: ReloadState::default() }
     }
 
@@ -114,6 +115,7 @@ impl Files {
                 Ok(()) => one.state.accept(),
                 Err(error) => error.report_to(&one.state),
             }
+
             if !is_first || applied.is_err() {
                 (self.report)(one.what, applied);
             }

@@ -77,8 +77,15 @@ impl Builder {
     /// # Errors
     /// Names the variable whose value cannot be used.
     pub fn from_env() -> Result<Self, EnvError> {
-        let builder = preset(&environment)?.into_iter().fold(builder(&environment)?, Self::preset);
-        Ok(state_dir(&environment).into_iter().fold(builder, Self::state_dir))
+        let preset = preset(&environment)?;
+        let mut builder = builder(&environment)?;
+        if let Some(preset) = preset {
+            builder = builder.preset(preset);
+        }
+        if let Some(state_dir) = state_dir(&environment) {
+            builder = builder.state_dir(state_dir);
+        }
+        Ok(builder)
     }
 }
 
@@ -88,8 +95,10 @@ impl Builder {
 /// # Errors
 /// If `QUOTUM_CLOCK_AHEAD` is not a duration.
 pub fn builder(env: Environment<'_>) -> Result<Builder, EnvError> {
-    let ahead = read(env, "QUOTUM_CLOCK_AHEAD", duration)?;
-    Ok(ahead.into_iter().fold(Limiter::builder(), Builder::clock_ahead))
+    Ok(match read(env, "QUOTUM_CLOCK_AHEAD", duration)? {
+        Some(ahead) => Limiter::builder().clock_ahead(ahead),
+        None => Limiter::builder(),
+    })
 }
 
 /// Returns the preset, if one is set.
@@ -111,14 +120,20 @@ pub fn state_dir(env: Environment<'_>) -> Option<PathBuf> {
 /// Names the first variable whose value cannot be used.
 pub fn cluster(env: Environment<'_>) -> Result<(ClusterConfig, Option<PathBuf>), EnvError> {
     let mut config = ClusterConfig::new(read(env, "QUOTUM_SEEDS", seeds)?.unwrap_or(Seeds::Alone));
-    config = preset(env)?.into_iter().fold(config, ClusterConfig::preset);
+    if let Some(preset) = preset(env)? {
+        config = config.preset(preset);
+    }
+
     config.cluster = env("QUOTUM_CLUSTER").unwrap_or(config.cluster);
     config.node = env("QUOTUM_NODE").unwrap_or(config.node);
     config.listen = read(env, "QUOTUM_GOSSIP_LISTEN", address)?.unwrap_or(config.listen);
-    // Kubernetes gives a pod its IP address without a port.
-    let own =
-        |text: &str| text.parse::<IpAddr>().map_or_else(|_| address(text), |ip| Ok((ip, config.listen.port()).into()));
+    let own = |text: &str| match text.parse::<IpAddr>() {
+        // Kubernetes gives a pod its IP address without a port.
+        Ok(ip) => Ok(SocketAddr::new(ip, config.listen.port())),
+        Err(_) => address(text),
+    };
     config.advertise = read(env, "QUOTUM_GOSSIP_ADVERTISE", own)?.or_else(|| config.seeds.own(config.listen));
+
     let keys = |path: &str| file::read(path.as_ref()).and_then(|bytes| file::keys(path.as_ref(), bytes));
     config.keys = read(env, "QUOTUM_GOSSIP_KEY_FILE", keys)?.unwrap_or(config.keys);
     config.interval = read(env, "QUOTUM_GOSSIP_INTERVAL", gossip_interval)?.unwrap_or(config.interval);
@@ -126,6 +141,7 @@ pub fn cluster(env: Environment<'_>) -> Result<(ClusterConfig, Option<PathBuf>),
     config.on_silence = read(env, "QUOTUM_ON_SILENCE", on_silence)?.unwrap_or(config.on_silence);
     config.patience = read(env, "QUOTUM_PATIENCE", patience)?.unwrap_or(config.patience);
     config.first_window = read(env, "QUOTUM_FIRST_WINDOW", first_window)?.unwrap_or(config.first_window);
+
     check_listed(&config).map_err(|problem| EnvError { variable: "QUOTUM_GOSSIP_ADVERTISE", problem })?;
     config.seeds = read(env, "QUOTUM_PODS", |selector| pods(&config.seeds, selector, env))?.unwrap_or(config.seeds);
     Ok((config, env("QUOTUM_GOSSIP_KEY_FILE").map(PathBuf::from)))
@@ -276,6 +292,7 @@ fn pods(seeds: &Seeds, selector: &str, env: Environment<'_>) -> Result<Seeds, St
                 .to_owned(),
         );
     };
+
     check_selector(selector, "my-app")?;
     Pods::find(selector.to_owned(), env).map_err(|error| error.to_string())?.seeds(Some(host), *port)
 }

@@ -15,9 +15,11 @@ pub async fn begin(limiter: &Limiter, cluster: Option<&Cluster>, linger: Duratio
     if let Some(cluster) = cluster {
         cluster.retire().await;
     }
+
     // Keep serving for a while, because load balancers take time to notice that this pod is shutting down.
     tokio::time::sleep(linger).await;
     stop_accepting();
+
     // Start transferring rights before draining, because the longest stream may take minutes.
     // Both reject the queued requests, whose clients can try another pod.
     match cluster {

@@ -18,7 +18,7 @@ fn describe(site: &SiteStatus, members: usize) -> Site {
         name: site.answer.name.clone(),
         listed: site.answer.listed.len(),
         addresses: site.addresses.iter().map(ToString::to_string).collect(),
-        round_trip_ms: site.round_trip.map(|it| it.as_millis() as u64),
+        round_trip_ms: site.round_trip.map(|round_trip| round_trip.as_millis() as u64),
         summary: summary(site, members),
         problem: problem(site),
     }
@@ -29,16 +29,22 @@ fn summary(site: &SiteStatus, members: usize) -> String {
     if !site.reachable.is_empty() {
         parts.push(names(&site.reachable));
     }
-    parts.extend(site.round_trip.map(|it| format!("round trip {} ms", it.as_millis().max(1))));
+    if let Some(round_trip) = site.round_trip {
+        parts.push(format!("round trip {} ms", round_trip.as_millis().max(1)));
+    }
     if !site.unreachable.is_empty() {
-        let held = match site.is_reclaimed {
-            true if site.takes_over_slots => "budgets and callers' long windows (the other limits are taken over)",
-            true => "budgets, long windows and slots (rate limits are taken over)",
-            false => "every limit and budget",
+        let held = if !site.is_reclaimed {
+            "every limit and budget"
+        } else if site.takes_over_slots {
+            "budgets and callers' long windows (the other limits are taken over)"
+        } else {
+            "budgets, long windows and slots (rate limits are taken over)"
         };
-        let (pods, count) = (names(&site.unreachable), site.unreachable.len());
+        let pods = names(&site.unreachable);
+        let count = site.unreachable.len();
         parts.push(format!("{pods} unreachable, holding {count} of {members} shares of {held}"));
     }
+
     match (parts.is_empty(), site.unplaced) {
         (false, _) => parts.join("; "),
         (true, 0) => "no known pod".into(),
@@ -63,14 +69,19 @@ fn problem(site: &SiteStatus) -> Option<SiteProblem> {
         None if site.reachable.is_empty() => format!("{name} lists only pods that are unreachable"),
         None => return None,
     };
-    let resolve = match (site.reachable.is_empty(), site.unreachable.is_empty() && site.unplaced == 0) {
-        (true, false) if site.is_heard => "repair the link to that site. It is running, because another pod hears it",
-        (true, false) => {
-            "repair the link to that site. If you are sure that its pods have ended, run: quotum forget --unreachable"
-        }
-        (true, true) if !site.answer.listed.is_empty() => "allow UDP between the sites, and give them one gossip key",
-        _ => "make the name resolve here, or remove it from gossip.seeds if the site is retired",
+
+    let has_reachable = !site.reachable.is_empty();
+    let has_unreachable = !site.unreachable.is_empty() || site.unplaced != 0;
+    let resolve = if !has_reachable && has_unreachable && site.is_heard {
+        "repair the link to that site. It is running, because another pod hears it"
+    } else if !has_reachable && has_unreachable {
+        "repair the link to that site. If you are sure that its pods have ended, run: quotum forget --unreachable"
+    } else if !has_reachable && !site.answer.listed.is_empty() {
+        "allow UDP between the sites, and give them one gossip key"
+    } else {
+        "make the name resolve here, or remove it from gossip.seeds if the site is retired"
     };
+
     let why = format!("{why}, so pods that leave DNS are not confirmed dead in that site");
     Some(SiteProblem { who: name.clone(), why, resolve: resolve.into() })
 }

@@ -30,6 +30,7 @@ pub async fn join(limiter: &Limiter, config: ClusterConfig, admin: Option<&TcpLi
     // The join can complete before the pod has registered its callers' limits.
     limiter.with_ledger(|ledger, _| ledger.expect_caller_limits());
     let Some(admin) = admin else { return Cluster::join(limiter, config, UdpNet).await };
+
     let attempts = async {
         let mut attempt = 1;
         loop {
@@ -47,6 +48,7 @@ pub async fn join(limiter: &Limiter, config: ClusterConfig, admin: Option<&TcpLi
         let _ = serve_probes(admin).await;
         std::future::pending().await
     };
+
     tokio::select! {
         biased;
         joined = attempts => joined,
@@ -60,6 +62,7 @@ async fn serve_probes(admin: &TcpListener) -> io::Result<()> {
     let respond = |status: StatusCode, text: &'static str| {
         move || std::future::ready((status, [(header::CONNECTION, "close")], text))
     };
+
     let router = Router::new()
         .route("/livez", get(respond(StatusCode::OK, "alive\n")))
         .fallback(respond(StatusCode::SERVICE_UNAVAILABLE, "starting: waiting for discovery to list any pod\n"));

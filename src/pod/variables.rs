@@ -62,12 +62,14 @@ fn warning(name: &str, value: &str, unread: &Unread) -> Option<String> {
     if value.is_empty() || is_among(OF_BUILD, name) || is_service_link(name, value) {
         return None;
     }
+
     if is_setting(name) {
         return is_among(unread.names, name)
             .then(|| format!("The variable {name} has no effect here, because only {} reads it.", unread.reader));
     }
+
     let scored = KNOWN.split(' ').map(|known| (strsim::sorensen_dice(known, rest), known));
-    let advice = match scored.max_by(|one, other| one.0.total_cmp(&other.0)) {
+    let advice = match scored.max_by(|(one, _), (other, _)| one.total_cmp(other)) {
         Some((0.6.., known)) => format!("Did you mean {PREFIX}{known}?"),
         _ => "Check its name.".to_owned(),
     };

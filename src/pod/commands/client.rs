@@ -104,6 +104,7 @@ fn with_advice(admin: &str, error: anyhow::Error) -> anyhow::Error {
     if !causes.any(hyper_util::client::legacy::Error::is_connect) {
         return error;
     }
+
     let why = error.root_cause();
     anyhow::anyhow!(
         "cannot connect to a pod at {admin} ({why}). Start a pod, or set --admin to the admin port of a running \

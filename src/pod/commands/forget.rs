@@ -17,9 +17,13 @@ const RUNNING_MS: u64 = 5_000;
 
 /// Forgets `target`, or without one every unreachable pod.
 pub async fn run(target: Option<&str>, admin: &str) -> anyhow::Result<()> {
-    if let Some(target) = target.filter(|it| ReplicaId::parse(it).is_some() || it.parse::<SocketAddr>().is_ok()) {
-        return Ok(print(format_args!("{} was declared dead", terminal::line(&forget(target, admin).await?)))?);
+    if let Some(target) = target
+        && (ReplicaId::parse(target).is_some() || target.parse::<SocketAddr>().is_ok())
+    {
+        let forgotten = forget(target, admin).await?;
+        return Ok(print(format_args!("{} was declared dead", terminal::line(&forgotten)))?);
     }
+
     let status: PodStatus = serde_json::from_slice(&request(admin, Method::GET, "/status", String::new()).await?)
         .with_context(|| format!("{admin} did not return a quotum status. Check that --admin is a pod's admin port"))?;
     anyhow::ensure!(!status.declared_gone, "this pod has been declared dead itself. Restart it");
@@ -27,6 +31,7 @@ pub async fn run(target: Option<&str>, admin: &str) -> anyhow::Result<()> {
         Some(name) => vec![named(&status, name)?],
         None => unreachable(&status),
     };
+
     if pods.is_empty() {
         print(format_args!("No pod is unreachable."))?;
     }
@@ -59,8 +64,9 @@ fn named<'a>(status: &'a PodStatus, name: &str) -> anyhow::Result<Unreachable<'a
     let peers = Vec::from_iter(status.peers.iter().filter(|peer| peer.node == name));
     let mut pods = unreachable(status);
     pods.retain(|pod| peers.iter().any(|peer| peer.replica == pod.target));
-    let is_running = status.node == name || peers.iter().any(|it| it.reachable && it.gone_from_unix_ms.is_none());
+    let is_running = status.node == name || peers.iter().any(|peer| peer.reachable && peer.gone_from_unix_ms.is_none());
     let name = terminal::line(name);
+
     match &pods[..] {
         [Unreachable { sign_of_life: None, .. }] => Ok(pods.remove(0)),
         [Unreachable { sign_of_life: Some(sign), .. }] => bail!("{name} was kept, because {sign}"),
@@ -78,24 +84,29 @@ fn unreachable(status: &PodStatus) -> Vec<Unreachable<'_>> {
     let age = |started: u64| status.now_unix_ms.saturating_sub(started.max(status.started_unix_ms));
     let sign_of_life = |target: &str, silent_ms: u64| {
         let mut problems = status.silent.iter().chain(&status.blocked).filter(|problem| problem.who == target);
-        match problems.any(|problem| problem.why.contains("arrives but is dropped")) {
-            true => Some("it is running, and its gossip is dropped. See `quotum status`"),
-            false if status.heard_by_peers.iter().any(|id| id == target) => Some("another pod still hears it"),
-            false => (silent_ms < RUNNING_MS).then_some("it has been silent for less than 5 s"),
+        if problems.any(|problem| problem.why.contains("arrives but is dropped")) {
+            Some("it is running, and its gossip is dropped. See `quotum status`")
+        } else if status.heard_by_peers.iter().any(|id| id == target) {
+            Some("another pod still hears it")
+        } else {
+            (silent_ms < RUNNING_MS).then_some("it has been silent for less than 5 s")
         }
     };
+
     let peers = status.peers.iter().filter(|peer| !peer.reachable && peer.gone_from_unix_ms.is_none());
     let peers = peers.map(|Peer { replica, node, staleness_ms, started_unix_ms, .. }| Unreachable {
         target: replica,
         name: format!("{node} ({replica})"),
         sign_of_life: sign_of_life(replica, staleness_ms.unwrap_or(age(*started_unix_ms))),
     });
+
     let addresses = status.blocked.iter().filter(|problem| problem.why.contains("no replica has ever answered"));
     let addresses = addresses.map(|problem| Unreachable {
         target: &problem.who,
         name: problem.who.clone(),
         sign_of_life: sign_of_life(&problem.who, age(0)),
     });
+
     // Forgetting a replica can end the wait for its address too, so addresses come first.
     addresses.chain(peers).collect()
 }

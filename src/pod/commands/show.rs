@@ -33,16 +33,26 @@ fn escaped(status: &PodStatus) -> PodStatus {
     fn escape(value: &mut Value) {
         match value {
             Value::String(text) => *text = terminal::line(text),
-            Value::Array(values) => values.iter_mut().for_each(escape),
-            Value::Object(fields) => fields.values_mut().for_each(escape),
+            Value::Array(values) => {
+                for value in values {
+                    escape(value);
+                }
+            }
+            Value::Object(fields) => {
+                for value in fields.values_mut() {
+                    escape(value);
+                }
+            }
             _ => {}
         }
     }
+
     let mut value = serde_json::to_value(status).unwrap_or_default();
     escape(&mut value);
+
     // These fields hold one problem per line, so their line breaks are kept. Each line is printed with a prefix.
-    let [config_refused, credentials_failing] =
-        [&status.config_refused, &status.credentials_failing].map(|text| text.as_deref().map(terminal::lines));
+    let config_refused = status.config_refused.as_deref().map(terminal::lines);
+    let credentials_failing = status.credentials_failing.as_deref().map(terminal::lines);
     PodStatus { config_refused, credentials_failing, ..serde_json::from_value(value).unwrap_or_default() }
 }
 
@@ -71,36 +81,50 @@ fn write_status(status: &PodStatus, lines: &mut String) -> Result {
     } else if status.addr.is_some() && !lost_pods.is_empty() {
         writeln!(lines, "runs with lost_pods: {lost_pods}, first_window: {first_window}, on_silence: {on_silence}")?;
     }
-    status.sites.iter().try_for_each(|site| writeln!(lines, "site {}: {}", site.name, site.summary))?;
+    for site in &status.sites {
+        writeln!(lines, "site {}: {}", site.name, site.summary)?;
+    }
+
     write_problems(status, lines)?;
-    status.would_refuse.iter().filter(|it| it.count > 0).try_for_each(|counts| show_dry_run(counts, lines))?;
+    for counts in status.would_refuse.iter().filter(|counts| counts.count > 0) {
+        show_dry_run(counts, lines)?;
+    }
+
     let only = this_pod_only(status);
-    let all = all_pods(&only);
     let all_reachable = status.peers.iter().all(|peer| peer.reachable || peer.gone_from_unix_ms.is_some());
     for limit in &status.limits {
         show_limit(limit, all_reachable, &only, lines)?;
         for other in &limit.mismatches {
             let peer = status.peers.iter().find(|peer| peer.replica == other.peer);
-            let who = peer.map_or(&other.peer, |peer| &peer.node);
-            writeln!(
-                lines,
-                "  {who} has another limit: {}. Give all pods the same configuration.",
-                readable_quota(&other.theirs)
-            )?;
+            let name = peer.map_or(&other.peer, |peer| &peer.node);
+            let theirs = readable_quota(&other.theirs);
+            writeln!(lines, "  {name} has another limit: {theirs}. Give all pods the same configuration.")?;
         }
     }
+
+    show_budgets(status, all_pods(&only), lines)?;
+    show_caller_slots(status, lines)?;
+    for kind in &status.callers {
+        show_callers(kind, status.now_unix_ms, &only, lines)?;
+    }
+    Ok(())
+}
+
+fn show_budgets(status: &PodStatus, scope: &str, lines: &mut String) -> Result {
     for budget in &status.budgets {
         write!(lines, "\nbudget of {}", budget.name)?;
         if budget.deployments.len() > 1 {
             write!(lines, " (for {})", budget.deployments.join(", "))?;
         }
         writeln!(lines)?;
+
         for usage in &budget.limits {
-            let (used, resets_in) = (format_amount(usage.used, &usage.unit), format_duration(usage.resets_in_ms));
+            let used = format_amount(usage.used, &usage.unit);
+            let resets_in = format_duration(usage.resets_in_ms);
             let mode = if usage.observed { " (dry run)" } else { "" };
             writeln!(
                 lines,
-                "  {}% of {} used ({used}){all}, resets in {resets_in}{mode}",
+                "  {}% of {} used ({used}){scope}, resets in {resets_in}{mode}",
                 percent(usage),
                 usage.quota
             )?;
@@ -109,18 +133,24 @@ fn write_status(status: &PodStatus, lines: &mut String) -> Result {
             writeln!(lines, "  unreachable pods may hold part of what is left")?;
         }
     }
+
     if let Some(since) = status.counted_since_unix_ms {
         writeln!(lines, "\nbudgets and long per-caller limits have been counted since {}", format_time(since))?;
     }
+    Ok(())
+}
+
+fn show_caller_slots(status: &PodStatus, lines: &mut String) -> Result {
     for kind in &status.caller_slots {
         let SlotUsage { limit, fleet_in_flight, fleet_waiting, refused_total, .. } = kind.usage;
-        let [limit, all, refused] = [limit.into(), fleet_in_flight, refused_total].map(grouped);
         let mode = if kind.observed { ", dry run" } else { "" };
-        writeln!(lines, "\nrequests in flight per {} (up to {limit} each{mode})", kind.each)?;
+        writeln!(lines, "\nrequests in flight per {} (up to {} each{mode})", kind.each, grouped(limit))?;
+
+        let in_flight = grouped(fleet_in_flight);
         let queued = if fleet_waiting > 0 { format!(", {} queued", grouped(fleet_waiting)) } else { String::new() };
-        writeln!(lines, "  {all} in flight in total{queued}; {refused} rejected by this pod")?;
+        writeln!(lines, "  {in_flight} in flight in total{queued}; {} rejected by this pod", grouped(refused_total))?;
     }
-    status.callers.iter().try_for_each(|kind| show_callers(kind, status.now_unix_ms, &only, lines))
+    Ok(())
 }
 
 fn show_dry_run(counts: &WouldRefuse, lines: &mut String) -> Result {
@@ -133,7 +163,9 @@ fn show_dry_run(counts: &WouldRefuse, lines: &mut String) -> Result {
     };
     let requests = format_requests(counts.count);
     writeln!(lines, "dry run: {requests} would have been rejected by the limit of {owner} on {limit}")?;
-    let callers: Vec<String> = counts.callers.iter().map(|it| format!("{} ({})", it.who, grouped(it.count))).collect();
+
+    let callers: Vec<String> =
+        counts.callers.iter().map(|caller| format!("{} ({})", caller.who, grouped(caller.count))).collect();
     let most = if callers.is_empty() { String::new() } else { format!("; most affected: {}", callers.join(", ")) };
     writeln!(lines, "  counted on this pod since it started{most}")
 }
@@ -143,8 +175,11 @@ fn format_requests(count: u64) -> String {
 }
 
 fn show_slots(slots: SlotUsage, has_peers: bool, lines: &mut String) -> Result {
-    let [limit, all, queued] = [slots.limit.into(), slots.fleet_in_flight, slots.fleet_waiting].map(grouped);
-    write!(lines, "  {all} of {limit} requests in flight, {queued} queued")?;
+    let limit = grouped(slots.limit);
+    let in_flight = grouped(slots.fleet_in_flight);
+    let queued = grouped(slots.fleet_waiting);
+    write!(lines, "  {in_flight} of {limit} requests in flight, {queued} queued")?;
+
     if has_peers {
         write!(lines, " (this pod: {} in flight, {} queued)", grouped(slots.in_flight), grouped(slots.waiting))?;
     }
@@ -177,6 +212,7 @@ fn show_callers(kind: &CallersStatus, now_unix_ms: u64, only: &str, lines: &mut 
     let (total, each) =
         if only.is_empty() { ("since this pod started", "") } else { ("since it started", " on this pod") };
     writeln!(lines, "\nper {}{only}: {} {total}", kind.each, format_usage(&kind.total))?;
+
     let period = match kind.busiest_period_ms {
         Some(length) => format!("since {}", format_time_as(now_unix_ms.saturating_sub(length), "%R UTC")),
         None => "in the last 10 to 20 minutes".to_owned(),
@@ -188,7 +224,8 @@ fn show_callers(kind: &CallersStatus, now_unix_ms: u64, only: &str, lines: &mut 
 }
 
 fn format_usage(usage: &CallerUsage) -> String {
-    let (requests, tokens) = (format_requests(usage.requests), abbreviated(usage.tokens));
+    let requests = format_requests(usage.requests);
+    let tokens = abbreviated(usage.tokens);
     let others = match usage.rejected() - usage.refused {
         0 => String::new(),
         others => format!(" ({} by other limits)", grouped(others)),
@@ -202,18 +239,25 @@ fn takes_over(status: &PodStatus) -> bool {
 }
 
 fn condition(status: &PodStatus) -> String {
-    match status {
-        _ if status.declared_gone => "was declared dead and gets no share of the limits. Restart it.".into(),
-        _ if status.leaving => "is shutting down".into(),
-        _ if !status.ready && status.blocked.iter().any(|it| it.why.contains("off the median")) => {
-            "is not ready: its clock differs from those of most other pods".into()
+    if status.declared_gone {
+        return "was declared dead and gets no share of the limits. Restart it.".into();
+    }
+    if status.leaving {
+        return "is shutting down".into();
+    }
+    if !status.ready {
+        if status.blocked.iter().any(|block| block.why.contains("off the median")) {
+            return "is not ready: its clock differs from those of most other pods".into();
         }
-        _ if !status.ready => "is not ready: waiting for the first exchange with its peers".into(),
-        _ if status.has_share || takes_over(status) => "is ready".into(),
-        _ => match status.joined_at_unix_ms {
-            Some(at) => format!("is ready, but only has a share of windows that start at or after {}", format_time(at)),
-            None => "is ready, but has no share of the limits yet".into(),
-        },
+        return "is not ready: waiting for the first exchange with its peers".into();
+    }
+
+    if status.has_share || takes_over(status) {
+        return "is ready".into();
+    }
+    match status.joined_at_unix_ms {
+        Some(at) => format!("is ready, but only has a share of windows that start at or after {}", format_time(at)),
+        None => "is ready, but has no share of the limits yet".into(),
     }
 }
 
@@ -221,6 +265,7 @@ fn format_peers(status: &PodStatus) -> String {
     let mut live: Vec<&Peer> =
         status.peers.iter().filter(|peer| peer.reachable && peer.gone_from_unix_ms.is_none()).collect();
     live.sort_by(|one, other| one.node.cmp(&other.node));
+
     let named: Vec<String> =
         live.iter().take(MAX_NAMED_PEERS).map(|peer| format!("{} ({})", peer.node, peer.addr)).collect();
     match live.len() {
@@ -234,12 +279,19 @@ fn format_peers(status: &PodStatus) -> String {
 }
 
 fn write_problems(status: &PodStatus, lines: &mut String) -> Result {
+    write_fleet_problems(status, lines)?;
+    write_traffic_problems(status, lines)?;
+    write_pod_problems(status, lines)
+}
+
+fn write_fleet_problems(status: &PodStatus, lines: &mut String) -> Result {
     for other in &status.duplicate_node {
         writeln!(lines, "duplicate name: replica {other} is also named {}. Give each pod a unique name.", status.node)?;
     }
     for problem in status.sites.iter().filter_map(|site| site.problem.as_ref()) {
         writeln!(lines, "site problem: {}.\n  To fix: {}", problem.why, problem.resolve)?;
     }
+
     for block in &status.blocked {
         if status.reclaimed.contains(&block.who) && !block.why.starts_with(Blocked::NO_USAGE_SHARE) {
             continue;
@@ -249,6 +301,7 @@ fn write_problems(status: &PodStatus, lines: &mut String) -> Result {
         let (advice, command) = block.resolve.split_at(block.resolve.find(" run: ").unwrap_or(block.resolve.len()));
         writeln!(lines, "blocked {}: {}; {advice}{}", block.who, block.why, command.replacen(". If ", "\n    If ", 1))?;
     }
+
     if status.needs_third_pod {
         writeln!(
             lines,
@@ -261,38 +314,53 @@ fn write_problems(status: &PodStatus, lines: &mut String) -> Result {
     for unusable in &status.unusable {
         writeln!(lines, "long window: {}.\n  To fix: {}.", unusable.why, unusable.resolve)?;
     }
-    for silent in status.silent.iter().filter(|it| !status.reclaimed.contains(&it.who)) {
+
+    for silent in status.silent.iter().filter(|silent| !status.reclaimed.contains(&silent.who)) {
         // The description names the pod, and the advice has its replica id where that is needed.
         writeln!(lines, "unreachable: {}.\n  To fix: {}", silent.why, one_case_per_line(&silent.resolve))?;
     }
-    status.reclaimed.iter().try_for_each(|who| show_reclaimed(status, who, lines))?;
+    for replica in &status.reclaimed {
+        show_reclaimed(status, replica, lines)?;
+    }
+
     for hint in &status.hints {
         writeln!(lines, "hint: {}.\n  Advice: {}.", hint.why, hint.resolve)?;
     }
     for takeover in &status.taken_over {
         writeln!(lines, "taken over: {}.\n  Advice: {}.", takeover.why, takeover.resolve)?;
     }
+    Ok(())
+}
+
+fn write_traffic_problems(status: &PodStatus, lines: &mut String) -> Result {
     for limit in &status.limits {
-        limit.excess.iter().try_for_each(|excess| show_excess(limit, excess, lines))?;
+        if let Some(excess) = &limit.excess {
+            show_excess(limit, excess, lines)?;
+        }
     }
     for upstream in &status.upstreams {
         writeln!(lines, "upstream of {upstream}{}", this_pod_only(status))?;
     }
-    for it in &status.failing_lookups {
-        writeln!(lines, "DNS lookups of {} are failing{}: {}.", it.host, this_pod_only(status), it.why)?;
+
+    for lookup in &status.failing_lookups {
+        writeln!(lines, "DNS lookups of {} are failing{}: {}.", lookup.host, this_pod_only(status), lookup.why)?;
         writeln!(lines, "  Its last addresses are used until they are an hour old. Check your DNS servers.")?;
     }
-    for it in &status.unmetered {
-        let (requests, only) = (format_requests(it.responses), this_pod_only(status));
-        writeln!(lines, "no usage reported: {} at {}, for {requests}{only}.", it.path, it.deployment)?;
+
+    for operation in &status.unmetered {
+        let requests = format_requests(operation.responses);
+        let only = this_pod_only(status);
+        writeln!(lines, "no usage reported: {} at {}, for {requests}{only}.", operation.path, operation.deployment)?;
         writeln!(lines, "  Their tokens are unknown, so the limit may be exceeded or underused.")?;
     }
-    if let Some(most) = status.held_by_bounds.iter().max_by_key(|it| it.requests) {
-        let requests = format_requests(status.held_by_bounds.iter().map(|it| it.requests).sum());
+
+    if let Some(most) = status.held_by_bounds.iter().max_by_key(|caller| caller.requests) {
+        let requests = format_requests(status.held_by_bounds.iter().map(|caller| caller.requests).sum());
         let others = match status.held_by_bounds.len() - 1 {
             0 => String::new(),
             count => format!(" and {count} more"),
         };
+
         writeln!(
             lines,
             "held back by reservations: {requests} of {} {}{others}{}.",
@@ -309,12 +377,17 @@ fn write_problems(status: &PodStatus, lines: &mut String) -> Result {
             "  To reserve less, write `overruns: repay` in the callers file (in LiteLLM, QUOTUM_OVERRUNS=repay)."
         )?;
     }
+    Ok(())
+}
+
+fn write_pod_problems(status: &PodStatus, lines: &mut String) -> Result {
     for problem in status.credentials_failing.iter().flat_map(|problems| problems.lines()) {
         writeln!(lines, "credential refresh failed: {problem}")?;
     }
     for problem in status.issuers.iter().filter_map(|issuer| issuer.problem()) {
         writeln!(lines, "{problem}")?;
     }
+
     if let Some(log) = &status.usage_log {
         if let Some(problem) = &log.failing {
             writeln!(lines, "usage not saved: {problem}.")?;
@@ -324,6 +397,7 @@ fn write_problems(status: &PodStatus, lines: &mut String) -> Result {
             writeln!(lines, "usage.log was damaged at startup (blocks skipped: {blocks}). Check the disk.")?;
         }
     }
+
     if let Some(refused) = &status.config_refused {
         for problem in refused.lines() {
             writeln!(lines, "config rejected: {problem}")?;
@@ -331,6 +405,7 @@ fn write_problems(status: &PodStatus, lines: &mut String) -> Result {
         writeln!(lines, "  The last valid version, if there is one, stays in effect.")?;
         writeln!(lines, "  Fix the file, and the pod reloads it. The log and `quotum check-config` have the details.")?;
     }
+
     if let Some(fallback) = &status.discovery_fallback {
         let since = format_time(fallback.since_unix_ms);
         writeln!(
@@ -342,9 +417,9 @@ fn write_problems(status: &PodStatus, lines: &mut String) -> Result {
     Ok(())
 }
 
-fn show_reclaimed(status: &PodStatus, who: &str, lines: &mut String) -> Result {
-    let name = status.peers.iter().find(|peer| peer.replica == who).map_or(who, |peer| &peer.node);
-    let Some(problem) = status.silent.iter().chain(&status.blocked).find(|it| it.who == who) else {
+fn show_reclaimed(status: &PodStatus, replica: &str, lines: &mut String) -> Result {
+    let name = status.peers.iter().find(|peer| peer.replica == replica).map_or(replica, |peer| &peer.node);
+    let Some(problem) = status.silent.iter().chain(&status.blocked).find(|problem| problem.who == replica) else {
         return writeln!(lines, "reclaimed: {name} is silent, so the other pods use its share.");
     };
     let subject = if problem.why.starts_with(name) { String::new() } else { format!("{name}: ") };
@@ -353,7 +428,7 @@ fn show_reclaimed(status: &PodStatus, who: &str, lines: &mut String) -> Result {
 
 /// Starts a line at each condition in a problem's advice. A command gets no full stop, so that it can be copied.
 fn one_case_per_line(advice: &str) -> String {
-    let cases = advice.split(". If ").map(|it| format!("{it}{}", if it.contains(" run: ") { "" } else { "." }));
+    let cases = advice.split(". If ").map(|case| format!("{case}{}", if case.contains(" run: ") { "" } else { "." }));
     Vec::from_iter(cases).join("\n    If ")
 }
 
@@ -369,7 +444,8 @@ fn title(limit: &Limit) -> String {
 
 fn show_excess(limit: &Limit, excess: &Excess, lines: &mut String) -> Result {
     let kind = if limit.mode == ShownMode::Observe { "over the limit in a dry run" } else { "over the limit" };
-    let (quota, amount) = (readable_quota(&excess.quota), abbreviated(excess.amount));
+    let quota = readable_quota(&excess.quota);
+    let amount = abbreviated(excess.amount);
     let percent = if excess.percent == 0 { "under 1".to_owned() } else { grouped(excess.percent) };
     let from = format_time(excess.at_unix_ms);
     writeln!(lines, "{kind}: {} exceeded {quota} by {amount} ({percent}%) in the window from {from}.", limit.limit_id)?;
@@ -383,6 +459,7 @@ fn show_limit(limit: &Limit, all_reachable: bool, only: &str, lines: &mut String
     let paused = limit
         .upstream_paused_ms
         .map(|left| format!("; the upstream asked to pause for another {}", format_duration(left)));
+
     let mode = match limit.mode {
         ShownMode::Strict => "",
         ShownMode::Observe => " (dry run: its own limits count requests but reject none)",
@@ -391,6 +468,7 @@ fn show_limit(limit: &Limit, all_reachable: bool, only: &str, lines: &mut String
         ShownMode::Other(_) => " (in a mode unknown to this version of quotum)",
     };
     writeln!(lines, "\n{}{mode}{refused}{}", title(limit), paused.unwrap_or_default())?;
+
     if let Some(slots) = limit.slots {
         show_slots(slots, !only.is_empty(), lines)?;
     }
@@ -402,6 +480,7 @@ fn show_limit(limit: &Limit, all_reachable: bool, only: &str, lines: &mut String
             writeln!(lines, "  no limit on tokens or requests")?;
         }
     }
+
     if let Some(percent) = limit.underused_percent {
         let advice = "Consider `reserve: learned` or a lower `max_tokens`.";
         writeln!(lines, "  reservations filled the limit, but only {percent}% was used. {advice}")?;
@@ -419,9 +498,13 @@ fn show_limit(limit: &Limit, all_reachable: bool, only: &str, lines: &mut String
         };
         writeln!(lines, "  the upstream reports a limit of {} {unit} per minute{others}", grouped(*limit))?;
     }
-    limit.classes.iter().try_for_each(|class| show_class(class, only, lines))?;
+
+    for class in &limit.classes {
+        show_class(class, only, lines)?;
+    }
     for switch in &limit.switches {
-        let [from, to] = [switch.from.as_deref().unwrap_or("no limit"), &switch.to].map(readable_quota);
+        let from = readable_quota(switch.from.as_deref().unwrap_or("no limit"));
+        let to = readable_quota(&switch.to);
         writeln!(lines, "  changes from {from} to {to} at {}", format_time(switch.at_unix_ms))?;
     }
     Ok(())
@@ -429,6 +512,7 @@ fn show_limit(limit: &Limit, all_reachable: bool, only: &str, lines: &mut String
 
 fn show_class(class: &Class, only: &str, lines: &mut String) -> Result {
     write!(lines, "  {} (weight {}):", class.name, class.weight)?;
+
     for quota in &class.quotas {
         let ClassQuota { unit, used, stake, lent_percent, guaranteed } = quota;
         write!(lines, " {} {} used{}", abbreviated(*used), unit.replace('_', " "), all_pods(only))?;
@@ -440,6 +524,7 @@ fn show_class(class: &Class, only: &str, lines: &mut String) -> Result {
         }
         write!(lines, ";")?;
     }
+
     let scope = if only.is_empty() { " by this pod" } else { only };
     writeln!(lines, " {} queued, {} rejected{scope}", class.waiting, grouped(class.refused_total))
 }
@@ -452,8 +537,10 @@ fn show_bucket(quota: &QuotaStatus, refill: u64, all_reachable: bool, lines: &mu
         86_400_000 => "a day".to_owned(),
         ms => readable_quota(&format!("per {:?}", Duration::from_millis(ms))),
     };
-    let (unit, available) = (quota.unit.replace('_', " "), grouped(quota.remaining.unwrap_or(0)));
+    let unit = quota.unit.replace('_', " ");
+    let available = grouped(quota.remaining.unwrap_or(0));
     write!(lines, "  {} {unit} {period}: {available} available now, ", grouped(refill))?;
+
     if quota.margin_unreachable > 0 {
         let state = if all_reachable { "held back" } else { "held by unreachable pods" };
         writeln!(lines, "{} {state}", grouped(quota.margin_unreachable))
@@ -468,6 +555,7 @@ fn show_quota(quota: &QuotaStatus, all_reachable: bool, scope: &str, lines: &mut
     if let Some(refill) = quota.refill {
         return show_bucket(quota, refill, all_reachable, lines);
     }
+
     let percent = u128::from(quota.used) * 100 / u128::from(quota.limit.max(1));
     let limit = abbreviated(quota.limit);
     let unit = quota.unit.replace('_', " ");
@@ -476,6 +564,7 @@ fn show_quota(quota: &QuotaStatus, all_reachable: bool, scope: &str, lines: &mut
     if quota.vested < quota.limit {
         write!(lines, "; {} released so far", abbreviated(quota.vested))?;
     }
+
     // If all peers are reachable, this margin is only recent usage that they have not reported yet.
     let held = quota.margin_unreachable.saturating_sub(quota.limit.saturating_sub(quota.vested));
     let held = quota.unusable.unwrap_or(if all_reachable { 0 } else { held });
@@ -484,6 +573,7 @@ fn show_quota(quota: &QuotaStatus, all_reachable: bool, scope: &str, lines: &mut
         write!(lines, "; {} {state}", abbreviated(held))?;
     }
     writeln!(lines, ")")?;
+
     let Some(remaining) = quota.remaining else { return Ok(()) };
     let later = quota.limit.saturating_sub(quota.vested).min(remaining);
     let left = abbreviated((remaining - later).saturating_sub(held));

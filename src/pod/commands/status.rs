@@ -16,9 +16,11 @@ async fn status(admin: &str, as_json: bool) -> anyhow::Result<String> {
     let admin = base_url(admin);
     let Response { status, body: response } = send(&admin, Method::GET, "/status", String::new()).await?;
     anyhow::ensure!(status.is_success(), "{admin}/status returned {status}");
+
     if as_json {
         return Ok(terminal::json(String::from_utf8_lossy(&response).trim_end()));
     }
+
     let status = serde_json::from_slice(&response)
         .with_context(|| format!("{admin} did not return a quotum status. Check that --admin is a pod's admin port"))?;
     let text = show::show(&status);
@@ -40,6 +42,7 @@ pub async fn show_status(admin: &str, as_json: bool, watch: bool) -> anyhow::Res
     if !watch {
         return Ok(print(format_args!("{}", status(admin, as_json).await?))?);
     }
+
     // Moves the cursor to the top left and clears the screen.
     let clear = if std::io::stdout().is_terminal() { "\x1b[H\x1b[2J" } else { "" };
     loop {

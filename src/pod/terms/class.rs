@@ -21,6 +21,7 @@ pub struct ClassTerms {
 /// If a field is unknown or has an invalid value.
 pub fn class(written: &Value) -> Result<ClassTerms, Problem> {
     let Value::Object(fields) = written else { return Ok(ClassTerms { weight: weight(written)?, guaranteed: None }) };
+
     let mut terms = ClassTerms { weight: 1, guaranteed: None };
     for (name, value) in fields {
         match name.as_str() {

@@ -55,7 +55,7 @@ pub fn kind<'a>(
     beside: impl IntoIterator<Item = (&'a str, &'a Value)>,
     zone: impl FnOnce(&str) -> Result<Zone, String>,
 ) -> Result<WrittenKind, String> {
-    parse(written, beside, zone, (whole, "a whole number of at least 1"))
+    parse(written, beside, zone, whole, "a whole number of at least 1")
 }
 
 /// Like [`kind`], but for a budget. A burst is written in dollars and returned in millionths of a dollar.
@@ -71,29 +71,32 @@ pub fn budget_kind<'a>(
         let dollars = burst.as_f64().or_else(|| crate::pod::quantity::amount(burst.as_str()?))?;
         Usd::from_dollars(dollars).map(Usd::micros)
     };
-    parse(written, beside, zone, (micros, "a number of dollars above 0"))
+    parse(written, beside, zone, micros, "a number of dollars above 0")
 }
 
 fn parse<'a>(
     written: Option<&'a Value>,
     beside: impl IntoIterator<Item = (&'a str, &'a Value)>,
     zone: impl FnOnce(&str) -> Result<Zone, String>,
-    (parse_burst, valid_burst): (impl Fn(&Value) -> Option<u64>, &str),
+    parse_burst: impl Fn(&Value) -> Option<u64>,
+    valid_burst: &str,
 ) -> Result<WrittenKind, String> {
     let (name, inside) = match written {
         None => ("fixed", None),
         Some(Value::String(name)) => (name.as_str(), None),
-        Some(Value::Object(kinds)) => match kinds.iter().next().filter(|_| kinds.len() == 1) {
-            Some((name, Value::Object(settings))) => (name.as_str(), Some(settings)),
-            Some((name, other)) => {
+        Some(Value::Object(kinds)) => match kinds.iter().next() {
+            Some((name, Value::Object(settings))) if kinds.len() == 1 => (name.as_str(), Some(settings)),
+            Some((name, other)) if kinds.len() == 1 => {
                 return Err(format!("the settings of `{name}` must be a map, not {}; {KINDS}", quoted(other)));
             }
-            None => return Err(format!("must name exactly one kind of window; {KINDS}")),
+            _ => return Err(format!("must name exactly one kind of window; {KINDS}")),
         },
         Some(other) => return Err(format!("{} is not a kind of window; {KINDS}", quoted(other))),
     };
+
     let inside = inside.into_iter().flatten().map(|(setting, value)| (setting.as_str(), value));
     let mut settings: BTreeMap<&str, &Value> = inside.chain(beside).collect();
+
     let kind = match name {
         "fixed" => WrittenKind::Complete(WindowKind::Fixed),
         "sliding" => WrittenKind::Complete(match settings.remove("parts") {
@@ -127,6 +130,8 @@ fn parse<'a>(
             })
         }
     };
+
+    // Each kind has removed the settings that it reads.
     match settings.keys().next() {
         Some(setting) => Err(format!("`{setting}` is not a setting of {name} windows")),
         None => Ok(kind),

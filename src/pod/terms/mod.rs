@@ -71,29 +71,38 @@ impl Terms {
                 ))]);
             }
         };
+
         let mut problems: Vec<Problem> = Vec::new();
         for (name, value) in map {
-            problems.extend(terms.set(name, value).err().map(|problem| problem.under(name)));
+            if let Err(problem) = terms.set(name, value) {
+                problems.push(problem.under(name));
+            }
         }
         match map.get("mode").filter(|value| !value.is_null()).map(|value| mode(value, true)).transpose() {
             Ok(mode) => terms.mode = mode,
             Err(found) => problems.extend(found.into_iter().map(|problem| problem.under("mode"))),
         }
-        problems.extend(terms.set_kind(map).err().map(|message| Problem::new(message).under("kind")));
+        if let Err(message) = terms.set_kind(map) {
+            problems.push(Problem::new(message).under("kind"));
+        }
+
         if problems.is_empty() { Ok(terms) } else { Err(problems) }
     }
 
     fn set(&mut self, name: &str, value: &Value) -> Result<(), Problem> {
+        if name == "beta" {
+            return Err(Problem::new(
+                "belongs into its mode. Write mode: { elastic: { beta: 0.05 } } instead of setting it at this level",
+            ));
+        }
+        if !NAMES.split(", ").any(|known| known == name) {
+            return Err(Problem::new(format!("is no term (setting) that quotum supports. Use one of: {NAMES}")));
+        }
+        if value.is_null() {
+            return Ok(());
+        }
+
         match name {
-            "beta" => {
-                return Err(Problem::new(
-                    "belongs into its mode. Write mode: { elastic: { beta: 0.05 } } instead of setting it at this level",
-                ));
-            }
-            _ if !NAMES.split(", ").any(|known| known == name) => {
-                return Err(Problem::new(format!("is no term (setting) that quotum supports. Use one of: {NAMES}")));
-            }
-            _ if value.is_null() => {}
             "provider" => {
                 self.provider = Some(choice(value, &Profile::all().each_ref().map(|profile| (profile.name, profile)))?);
             }
@@ -112,10 +121,10 @@ impl Terms {
             "limit_id" => self.limit_id = Some(text(value)?),
             "max_parallel_requests" => self.max_parallel_requests = Some(max_parallel_requests(value)?),
             "weights" => {
-                let weights = value.as_object();
-                for (name, weight) in
-                    weights.ok_or_else(|| Problem::new("is not a mapping. Write it like { output: 10 }"))?
-                {
+                let Some(weights) = value.as_object() else {
+                    return Err(Problem::new("is not a mapping. Write it like { output: 10 }"));
+                };
+                for (name, weight) in weights {
                     self.set_weight(name, weight).map_err(|message| Problem::new(message).under(name))?;
                 }
             }
@@ -150,16 +159,17 @@ impl Terms {
     fn set_kind(&mut self, map: &Map<String, Value>) -> Result<(), String> {
         let get = |name| map.get(name).filter(|value| !value.is_null());
         let beside: Vec<_> = ["parts", "burst"].into_iter().filter_map(|name| Some((name, get(name)?))).collect();
-        if get("kind").is_some() || !beside.is_empty() {
-            let kind = kind(get("kind"), beside, |_| Err("these limits are per minute. Use tpd or rpd".into()))?;
-            if let Some(kind) = kind.complete().filter(|kind| kind.is_for_callers_only()) {
-                return Err(format!(
-                    "these limits are per minute, not per {}. Use fixed, sliding or bucket",
-                    kind.name()
-                ));
-            }
-            self.kind = Some(kind);
+        if get("kind").is_none() && beside.is_empty() {
+            return Ok(());
         }
+
+        let kind = kind(get("kind"), beside, |_| Err("these limits are per minute. Use tpd or rpd".into()))?;
+        if let Some(kind) = kind.complete()
+            && kind.is_for_callers_only()
+        {
+            return Err(format!("these limits are per minute, not per {}. Use fixed, sliding or bucket", kind.name()));
+        }
+        self.kind = Some(kind);
         Ok(())
     }
 
@@ -235,11 +245,13 @@ impl Terms {
             let message = "`sum` cannot be combined with `bucket` windows. Use strict or elastic, or another kind";
             return Err(Problem::new(message).under("mode"));
         }
+
         let longest = quotas.iter().map(|quota| quota.max_edge()).min().unwrap_or(Duration::MAX);
         if self.edge.is_some_and(|edge| edge > longest) {
             let message = format!("must be at most {longest:?}, a quarter of the shortest window");
             return Err(Problem::new(message).under("edge"));
         }
+
         let edge = self.edge.unwrap_or(default_edge.min(longest));
         Ok(Policy { mode, wait: self.wait.unwrap_or(WAIT), edge, limit_id: self.limit_id.clone() })
     }

@@ -25,6 +25,7 @@ pub fn mode(written: &Value, allows_zero_beta: bool) -> Result<Mode, Vec<Problem
             return Err(vec![Problem::new(message)]);
         }
     };
+
     let under_name = |problems: Vec<Problem>| problems.into_iter().map(|problem| problem.under(name)).collect();
     let message = match (name.as_str(), settings) {
         ("strict", None | Some(Value::Null)) => return Ok(Mode::Strict),
@@ -56,9 +57,11 @@ fn only_setting<T>(
     let Value::Object(map) = settings else {
         return Err(vec![Problem::new(format!("{} is not a map of settings. Write {example}", quoted(settings)))]);
     };
+
     let unknown = Problem::new(format!("is not a setting of this mode. The only setting is {name}"));
     let mut problems: Vec<Problem> =
         map.keys().filter(|key| *key != name).map(|key| unknown.clone().under(key)).collect();
+
     match map.get(name).ok_or_else(|| Problem::new(format!("is missing; write {example}"))).and_then(read) {
         Ok(value) if problems.is_empty() => return Ok(value),
         Ok(_) => {}

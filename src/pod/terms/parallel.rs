@@ -61,6 +61,7 @@ impl ParallelLimit {
         if let Some(limit) = quotum {
             return Ok(Self::Fleet(limit, None));
         }
+
         let settings = [(ParallelSetting::Params, params), (ParallelSetting::RouterDefault, router_default)];
         match settings.into_iter().find(|(_, value)| !value.is_null()) {
             None => Ok(Self::Unset),

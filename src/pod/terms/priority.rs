@@ -24,6 +24,7 @@ const SCALE: f64 = 1_000.0;
 pub fn class_weights(settings: &Value, limits: &[(Unit, u64)]) -> Result<Vec<(String, u32)>, Problem> {
     const RESERVATION: &str = "priority_reservation";
     const SETTINGS: &str = "priority_reservation_settings";
+
     let mut fractions = BTreeMap::new();
     for (name, written) in settings[RESERVATION].as_object().into_iter().flatten() {
         if !written.is_null() {
@@ -34,6 +35,7 @@ pub fn class_weights(settings: &Value, limits: &[(Unit, u64)]) -> Result<Vec<(St
     if fractions.is_empty() {
         return Ok(Vec::new());
     }
+
     fractions.remove(DEFAULT_CLASS);
     if fractions.len() > MAX_CLASSES {
         let message = format!(
@@ -41,8 +43,10 @@ pub fn class_weights(settings: &Value, limits: &[(Unit, u64)]) -> Result<Vec<(St
         );
         return Err(Problem::new(message).under(RESERVATION));
     }
+
     let default = amount(&settings[SETTINGS]["default_priority"], DEFAULT_FRACTION);
     let default = default.map_err(|problem| problem.under("default_priority").under(SETTINGS))?;
+
     let weight = |fraction: f64| (fraction.min(SCALE) * SCALE).round() as u32;
     let all = fractions.into_iter().chain([(DEFAULT_CLASS, default)]);
     Ok(all.map(|(name, fraction)| (name.to_owned(), weight(fraction))).collect())
@@ -53,6 +57,7 @@ fn fraction(written: &Value, limits: &[(Unit, u64)]) -> Result<f64, Problem> {
     if !written.is_object() {
         return amount(written, 0.0);
     }
+
     let value = amount(&written["value"], 1.0).map_err(|problem| problem.under("value"))?;
     let unit = [("tpm", Unit::Tokens), ("rpm", Unit::Requests)].into_iter().find(|(name, _)| written["type"] == *name);
     let limit = unit.and_then(|(_, unit)| limits.iter().find(|(limited, amount)| *limited == unit && *amount > 0));

@@ -35,9 +35,10 @@ impl Problem {
 
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.path.is_empty() {
-            true => f.write_str(&self.message),
-            false => write!(f, "{}: {}", self.path.join("."), self.message),
+        if self.path.is_empty() {
+            f.write_str(&self.message)
+        } else {
+            write!(f, "{}: {}", self.path.join("."), self.message)
         }
     }
 }
@@ -79,9 +80,5 @@ pub(super) fn duration(value: &Value) -> Result<Duration, Problem> {
 }
 
 pub(super) fn choice<T: Copy>(value: &Value, choices: &[(&str, T)]) -> Result<T, Problem> {
-    let text = text(value)?;
-    choices.iter().find(|(name, _)| *name == text).map(|(_, choice)| *choice).ok_or_else(|| {
-        let names: Vec<&str> = choices.iter().map(|(name, _)| *name).collect();
-        Problem::new(format!("`{text}` is not one of: {}", names.join(", ")))
-    })
+    crate::pod::settings::choice(&text(value)?, choices).map_err(Problem::new)
 }
