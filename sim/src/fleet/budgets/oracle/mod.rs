@@ -71,7 +71,9 @@ pub(super) struct Oracle {
 
 impl Oracle {
     pub(super) fn new(copies: Copies, limit: u64) -> Self {
-        let (accounts, gone, misled) = (BTreeMap::new(), BTreeMap::new(), BTreeSet::new());
+        let accounts = BTreeMap::new();
+        let gone = BTreeMap::new();
+        let misled = BTreeSet::new();
         Self { copies, accounts, attempts: Vec::new(), gone, misled, healthy_since: None, settled_until: 0, limit }
     }
 
