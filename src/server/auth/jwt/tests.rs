@@ -67,7 +67,7 @@ impl Setup {
             "deployments: [{ model: m, upstream: 'http://h/v1', limits: [{ unit: tokens, amount: 1, window: 1s }] }]";
         let config = config::parse(text, "q.yaml", &|_| None, &config::Flags::default()).unwrap();
         let verifier = Verifier::new(&config.proxy, Arc::default());
-        let issuers = [("i".to_owned(), (vec![issuer], Arc::new(store)))].into();
+        let issuers = [("i".to_owned(), KnownIssuer { entries: vec![issuer], store: Arc::new(store) })].into();
         *verifier.table.write().unwrap() = Arc::new(IssuerTable { issuers, cache: Cache::default() });
         Self { verifier, published, fetches }
     }
