@@ -30,6 +30,7 @@ pub(super) const CONFIG_FIELDS: [&str; 8] =
 pub fn check_path(path: &Path, offline: bool) -> Result<Vec<String>, ConfigError> {
     let env: Option<Environment<'_>> = if offline { None } else { Some(&environment) };
     let name = path.display().to_string();
+
     if path.is_dir() {
         let mut check = Check::new(&name, env);
         let merges = check.is_enabled("MERGE_DOMAIN_CONFIG");
@@ -39,14 +40,18 @@ pub fn check_path(path: &Path, offline: bool) -> Result<Vec<String>, ConfigError
         }
         return Ok([check.warnings, rules_at(path, selection, merges)?].concat());
     }
+
     // A pipe can be read only once.
     let bytes = secret_files::read(path).map_err(|error| file_error(path, error))?;
     let fields = top_level_fields(&rules::decode(path, bytes.clone()).unwrap_or_default());
     let has = |names: &[&str]| fields.iter().any(|field| names.contains(&field.as_str()));
+
     if has(&["domain", "descriptors"]) && !has(&CONFIG_FIELDS) {
         let file = RuleFile { path: path.into(), is_optional: false, bytes: Ok(bytes) };
-        return describe_rules(path, rules::read(vec![file], false));
+        let (rules, reports) = rules::read(vec![file], false);
+        return describe_rules(path, &rules, reports);
     }
+
     if has(&["keys", "callers", "issuers", "overruns", "missing_label"]) && !has(&CONFIG_FIELDS) {
         let text = secret_files::text(path, bytes).map_err(|error| file_error(path, error))?;
         let callers = callers::parse(&text, &name).map_err(|problems| ConfigError { problems })?.unwrap_or_default();
@@ -60,9 +65,11 @@ pub fn check_path(path: &Path, offline: bool) -> Result<Vec<String>, ConfigError
         .concat();
         return Ok([limits, time_zone_note(&callers, &[]), callers.warnings(path), summary].concat());
     }
+
     let text = secret_files::text(path, bytes).map_err(|error| file_error(path, error))?;
     let read = |env: Option<Environment<'_>>| understood(&text, &name, env, &Flags::default());
     let config = if offline { read(None) } else { super::with_process_environment(|env| read(Some(env))) }?;
+
     let mut named = super::model::capacity::of_deployments(&config);
     named.extend(first_window_warnings(&name, &config));
     if !offline {
@@ -72,12 +79,17 @@ pub fn check_path(path: &Path, offline: bool) -> Result<Vec<String>, ConfigError
         named.extend(config.proxy.callers.describe_dry_run());
         named.extend(time_zone_note(&config.proxy.callers, &config.deployments));
         named.extend(config.proxy.callers_file.iter().flat_map(|path| describe_callers(path, &config.proxy.callers)));
-        if let Some(rls) = config.rls.as_ref().filter(|rls| rls.xds.is_none()) {
+        if let Some(rls) = &config.rls
+            && rls.xds.is_none()
+        {
             named.extend(rules_at(&rls.path, rls.selection, rls.merges)?);
         }
     }
-    let has_unread_limits = offline && ["callers_file", "litellm_config", "include"].iter().any(|it| text.contains(it));
+
+    let has_unread_limits =
+        offline && ["callers_file", "litellm_config", "include"].iter().any(|field| text.contains(field));
     named.extend(super::promises::describe(&name, &config, !has_unread_limits));
+
     let Checked { deployments, understood, remarks } = checked(config);
     let note = if offline { " (checked offline)" } else { "" };
     Ok([understood, remarks, named, vec![format!("{name}: fine{note}, {}", count(deployments, "deployment"))]].concat())
@@ -86,9 +98,13 @@ pub fn check_path(path: &Path, offline: bool) -> Result<Vec<String>, ConfigError
 /// Returns a warning for each deployment that a new fleet can keep closed for over a minute. It does not depend on the
 /// seeds, because manifests set those outside the file. A running pod warns only if a window is in fact closed.
 pub(super) fn first_window_warnings(name: &str, config: &super::Config) -> Vec<String> {
-    let deployments = config.deployments.iter().filter(|_| config.gossip.first_window == FirstWindow::Wait);
-    let warnings = deployments.filter_map(|deployment| {
-        let closures = deployment.quotas.iter().filter_map(|it| Some((longest_closure(*it, deployment.mode)?, it)));
+    if config.gossip.first_window != FirstWindow::Wait {
+        return Vec::new();
+    }
+
+    let warnings = config.deployments.iter().filter_map(|deployment| {
+        let closures =
+            deployment.quotas.iter().filter_map(|quota| Some((longest_closure(*quota, deployment.mode)?, quota)));
         let (longest, quota) = closures.max_by_key(|(longest, _)| *longest)?;
         let later = if quota.slices().release_steps > 1 { ", and then gets only the later releases" } else { "" };
         Some(format!(
@@ -109,9 +125,12 @@ fn time_zone_note(
 ) -> Vec<String> {
     let rules = callers.rules.iter().map(|rule| (&rule.quotas, &rule.budgets));
     let own = rules.chain(callers.keys.values().map(|key| (&key.quotas, &key.budgets)));
-    let own =
-        own.flat_map(|(quotas, budgets)| quotas.iter().map(|it| it.kind()).chain(budgets.iter().map(|it| it.kind())));
-    let shared = deployments.iter().flat_map(|it| &it.dollars.budgets).flat_map(|it| &it.limits).map(|it| it.kind());
+    let own = own.flat_map(|(quotas, budgets)| {
+        quotas.iter().map(|limit| limit.kind()).chain(budgets.iter().map(|limit| limit.kind()))
+    });
+    let shared = deployments.iter().flat_map(|deployment| &deployment.dollars.budgets);
+    let shared = shared.flat_map(|budget| &budget.limits).map(|limit| limit.kind());
+
     let has_zone = own.chain(shared).any(|kind| kind.zone().is_some_and(|zone| zone != crate::quota::Zone::UTC));
     Vec::from_iter(has_zone.then(|| "  a limit whose time_zone is added or changed counts its usage from zero".into()))
 }
@@ -131,20 +150,21 @@ pub(super) fn top_level_fields(text: &str) -> Vec<String> {
 }
 
 fn rules_at(path: &Path, selection: Selection, merges: bool) -> Result<Vec<String>, ConfigError> {
-    let loaded = rules::load(path, selection, merges).map_err(|error| {
+    let (rules, reports) = rules::load(path, selection, merges).map_err(|error| {
         let unreadable = matches!(error, FileError::Unreadable(..));
         let message = format!("{error}. A pod has no rules until it can be read");
         let problem = Problem { place: path.display().to_string(), field: "rls.rules".into(), message, unreadable };
         ConfigError { problems: vec![problem] }
     })?;
-    describe_rules(path, loaded)
+    describe_rules(path, &rules, reports)
 }
 
-fn describe_rules(path: &Path, (rules, reports): (Rules, Vec<Report>)) -> Result<Vec<String>, ConfigError> {
+fn describe_rules(path: &Path, rules: &Rules, reports: Vec<Report>) -> Result<Vec<String>, ConfigError> {
     let (warnings, errors): (Vec<_>, Vec<_>) = reports.into_iter().partition(|report| report.kind == Kind::Warning);
     if !errors.is_empty() {
         return Err(ConfigError { problems: errors.into_iter().flat_map(|report| report.problems).collect() });
     }
+
     let domains = rules.0.iter().map(|(name, level)| format!("  domain {name}: {}", count(level.limits(), "limit")));
     let mut lines: Vec<String> = domains.collect();
     lines.extend(warnings.iter().map(|warning| format!("warning: {}", warning.details())));
@@ -154,12 +174,14 @@ fn describe_rules(path: &Path, (rules, reports): (Rules, Vec<Report>)) -> Result
 }
 
 fn describe_callers(path: &Path, callers: &Callers) -> Vec<String> {
-    let (keys, rules) = (count(callers.keys.len(), "key"), count(callers.rules.len(), "rule"));
+    let keys = count(callers.keys.len(), "key");
+    let rules = count(callers.rules.len(), "rule");
     let issuers = match callers.issuers.len() {
         0 => String::new(),
         number => format!(", {}", count(number, "issuer")),
     };
     let summary = format!("{}: fine, callers file with {keys}{issuers} and {rules}", path.display());
+
     super::model::capacity::of_callers(callers)
         .into_iter()
         .chain(callers.issuers.iter().map(Issuer::describe))

@@ -87,6 +87,7 @@ fn with_process_environment(
         used.borrow_mut().insert(name.to_owned());
         environment(name)
     })?;
+
     config.remarks.extend(crate::pod::variables::unknown(|name| used.borrow().contains(name)));
     Ok(config)
 }
@@ -101,6 +102,7 @@ pub fn load(path: Option<&Path>, env: Environment<'_>, flags: &Flags) -> Result<
     let Some(path) = path else {
         return native::check(File::default(), None, "defaults", Some(env), flags);
     };
+
     // Hash the file before reading it. A change in between then causes an extra reload instead of being missed.
     let own = (path.to_owned(), stamp_of(path));
     let mut config = parse(&text(path)?, &path.display().to_string(), env, flags)?;
@@ -140,6 +142,7 @@ fn checked(config: Config) -> Checked {
     let understood = config.deployments.iter().map(|deployment| describe::describe_deployment(deployment));
     let missing = profile::missing(config.deployments.iter().map(|deployment| &**deployment));
     let understood = understood.chain(missing).collect();
+
     let egress = config.proxy.network.describe(config.deployments.iter().map(|deployment| &deployment.upstream));
     let records = config.proxy.usage_log.iter().map(|target| format!("  usage records are written to {target}"));
     let understood =
@@ -174,6 +177,7 @@ fn understood(text: &str, name: &str, env: Option<Environment<'_>>, flags: &Flag
         let read = litellm::read(text, name, env);
         return native::check(File::default(), Some(read), name, env, flags);
     }
+
     let file: File = diagnostics::parse(text, name)
         .map_err(|all| ConfigError { problems: all.into_iter().map(native::misplaced::with_section).collect() })?;
     if file.deployments.is_empty() && file.litellm_config.is_none() && file.rls.is_none() {
@@ -184,6 +188,7 @@ fn understood(text: &str, name: &str, env: Option<Environment<'_>>, flags: &Flag
             Problem { place: name.to_owned(), field: "deployments".into(), message: message.into(), unreadable: false };
         return Err(ConfigError { problems: vec![problem] });
     }
+
     native::check(file, None, name, env, flags)
 }
 

@@ -19,14 +19,17 @@ use super::{callers, file_error};
 /// An [`io::Error`] if the file cannot be written, or a [`ConfigError`] if it is invalid. The file is then unchanged.
 pub fn add_key(path: &Path, fields: &[String]) -> anyhow::Result<()> {
     anyhow::ensure!(path != Path::new("-"), invalid(path, "is not a file. To print the entry, omit --add-to".into()));
+
     // Writing in place keeps the file's owner, links and bind mounts. The lock makes parallel commands take turns.
     let file = File::options().read(true).write(true).create(true).truncate(false).open(path)?;
     anyhow::ensure!(file.metadata()?.is_file(), io::Error::other("it is not a regular file"));
     file.lock()?;
+
     let old = secret_files::read(path).map_err(|error| file_error(path, error))?;
     let text = secret_files::text(path, old.clone()).map_err(|error| file_error(path, error))?;
     let byte_order_mark = &old[..old.len() - text.len()];
     let new = [byte_order_mark, with_key(path, &text, fields)?.as_bytes()].concat();
+
     let write = |bytes: &[u8]| file.write_all_at(bytes, 0).and_then(|()| file.set_len(bytes.len() as u64));
     // On a full disk, the old contents still fit.
     Ok(write(&new).and_then(|()| file.sync_all()).inspect_err(|_| drop(write(&old)))?)
@@ -39,18 +42,22 @@ fn with_key(path: &Path, text: &str, fields: &[String]) -> Result<String, Config
             "is a config file. Keys belong in the file that its proxy.callers_file names".into(),
         ));
     }
+
     let parse = |text: &str| callers::parse(text, &path.display().to_string()).map(Option::unwrap_or_default);
-    let (before, new) = (parse(text).map_err(|problems| ConfigError { problems })?, inserted(text, fields));
+    let before = parse(text).map_err(|problems| ConfigError { problems })?;
+    let new = inserted(text, fields);
     let has_one_more = |mut after: Callers| {
         let count = after.keys.len();
         after.keys.retain(|hash, _| before.keys.contains_key(hash));
         count == before.keys.len() + 1 && after == before
     };
+
     let cause = match parse(&new).map(has_one_more) {
         Ok(true) => return Ok(new),
         Ok(false) => "it would change other entries".to_owned(),
         Err(problems) => problems.into_iter().next().map(|problem| problem.message).unwrap_or_default(),
     };
+
     let advice = "`keys:` must be on a line of its own, with a dash before each entry below it";
     let why = if text.lines().any(|line| keys_comment(line).is_some()) { cause } else { format!("{advice} ({cause})") };
     Err(invalid(path, format!("cannot take this key: {why}")))
@@ -81,8 +88,11 @@ fn inserted(text: &str, fields: &[String]) -> String {
     let list: Vec<_> = list.take_while(|(_, line)| line.starts_with([' ', '-']) && !line.starts_with("---")).collect();
     let indent = list.first().map_or("  ", |(_, line)| &line[..line.len() - line.trim_start().len()]);
     let end = list.last().map_or(head, |(at, _)| *at) + 1;
-    let entry = fields.iter().enumerate().map(|(at, it)| format!("{indent}{} {it}", if at == 0 { '-' } else { ' ' }));
+
+    let entry =
+        fields.iter().enumerate().map(|(at, field)| format!("{indent}{} {field}", if at == 0 { '-' } else { ' ' }));
     lines.splice(end..end, entry);
+
     let line_end = if text.contains("\r\n") { "\r\n" } else { "\n" };
     lines.join(line_end) + line_end
 }

@@ -31,6 +31,7 @@ pub(super) fn describe(name: &str, config: &Config, is_complete: bool) -> Vec<St
     sentences.extend(limits.has_callers.then(|| usage_of_callers(config, limits.has_short_tokens)));
     sentences.extend(limits.has_slots.then(|| SLOTS.to_owned()));
     sentences.extend(config.rls.as_ref().map(|_| ENVOY.to_owned()));
+
     if limits.has_rates || limits.has_slots || limits.may_be_long {
         sentences.extend(longest_wait(config));
         if takes_over(config) {
@@ -42,6 +43,7 @@ pub(super) fn describe(name: &str, config: &Config, is_complete: bool) -> Vec<St
     } else {
         sentences.push("No limit is enforced.".into());
     }
+
     if limits.has_rates {
         sentences.extend([start_in_partition(config), restart(config)]);
     }
@@ -49,10 +51,11 @@ pub(super) fn describe(name: &str, config: &Config, is_complete: bool) -> Vec<St
 
     let fleet =
         if config.gossip.seeds == Seeds::Alone { "once gossip.seeds connects the pods" } else { "for its fleet" };
-    let preset = config.preset.map(|it| preset::describe(it.name(), &config.choices().exceptions(it)));
+    let preset = config.preset.map(|preset| preset::describe(preset.name(), &config.choices().exceptions(preset)));
     let mut lines = Vec::from_iter(preset.map(|preset| format!("{name} runs with {preset}")));
     lines.push(format!("What {name} promises {fleet} (environment variables override the file):"));
     lines.extend(sentences.iter().map(|sentence| format!("  - {sentence}")));
+
     if limits.has_budget && config.gossip.lost_pods == LostPods::Reclaim {
         lines.push(format!(
             "{name}: warning: with lost_pods: reclaim, a budget can be exceeded by the share of a pod that is cut off \
@@ -60,6 +63,7 @@ pub(super) fn describe(name: &str, config: &Config, is_complete: bool) -> Vec<St
             readable(config.gossip.absent_for)
         ));
     }
+
     let is_alone = config.gossip.seeds == Seeds::Alone && config.gossip.pods.is_none();
     if limits.has_rates
         && is_alone
@@ -88,18 +92,22 @@ struct Limits {
 impl Limits {
     fn of(config: &Config, is_complete: bool) -> Self {
         let is_unknown = !is_complete || config.rls.is_some();
-        let enforcing = || config.deployments.iter().filter(|it| it.mode != Mode::Observe);
+        let enforcing = || config.deployments.iter().filter(|deployment| deployment.mode != Mode::Observe);
         let mut limits = Self {
-            has_rates: is_unknown || enforcing().any(|it| rate_limits(it).next().is_some()),
-            has_slots: enforcing().any(|it| it.max_parallel_requests.is_some()),
-            has_budget: enforcing().any(|it| !it.dollars.budgets.is_empty()),
+            has_rates: is_unknown || enforcing().any(|deployment| rate_limits(deployment).next().is_some()),
+            has_slots: enforcing().any(|deployment| deployment.max_parallel_requests.is_some()),
+            has_budget: enforcing().any(|deployment| !deployment.dollars.budgets.is_empty()),
             has_callers: false,
             has_short_tokens: false,
             may_be_long: is_unknown,
         };
-        let (callers, nothing) = (&config.proxy.callers, Observed::default());
-        let rules = callers.rules.iter().map(|it| (&it.quotas, &it.budgets, it.max_parallel_requests, &it.observed));
-        let keys = callers.keys.values().map(|it| (&it.quotas, &it.budgets, it.max_parallel_requests, &it.observed));
+
+        let callers = &config.proxy.callers;
+        let nothing = Observed::default();
+        let rules =
+            callers.rules.iter().map(|rule| (&rule.quotas, &rule.budgets, rule.max_parallel_requests, &rule.observed));
+        let keys =
+            callers.keys.values().map(|key| (&key.quotas, &key.budgets, key.max_parallel_requests, &key.observed));
         for (quotas, budgets, slots, observed) in rules.chain(keys) {
             let observed = observed.as_deref().unwrap_or(&nothing);
             limits.has_slots |= slots.is_some() && !observed.slots;
@@ -112,6 +120,7 @@ impl Limits {
                 limits.may_be_long |= is_long;
             }
         }
+
         limits.may_be_long |= limits.has_budget;
         limits
     }
@@ -152,19 +161,23 @@ fn token_limits(deployment: &Deployment) -> impl Iterator<Item = u64> {
 fn usage(config: &Config) -> Vec<String> {
     let mut groups: BTreeMap<Usage, Vec<&Deployment>> = BTreeMap::new();
     let mut of_model: BTreeMap<&str, BTreeSet<Usage>> = BTreeMap::new();
-    for deployment in
-        config.deployments.iter().filter(|it| rate_limits(it).next().is_some() || !it.dollars.budgets.is_empty())
-    {
+    let has_limit =
+        |deployment: &Deployment| rate_limits(deployment).next().is_some() || !deployment.dollars.budgets.is_empty();
+    for deployment in config.deployments.iter().filter(|deployment| has_limit(deployment)) {
         groups.entry(Usage::of(deployment)).or_default().push(deployment);
         of_model.entry(&deployment.model).or_default().insert(Usage::of(deployment));
     }
+
     let sentences = groups.into_iter().map(|(usage, deployments)| {
         // A model's name stands for its deployments only if they all have the same promise.
-        let names = deployments.iter().map(|it| if of_model[&*it.model].len() == 1 { &it.model } else { &it.id });
+        let names = deployments.iter().map(|deployment| {
+            if of_model[&*deployment.model].len() == 1 { &deployment.model } else { &deployment.id }
+        });
         let names = name_some(BTreeSet::from_iter(names).into_iter(), String::clone).unwrap_or_default();
-        let smallest = deployments.iter().flat_map(|it| token_limits(it)).min().unwrap_or(0);
-        let is_litellm = deployments.iter().any(|it| it.access.provider.is_some());
+        let smallest = deployments.iter().flat_map(|deployment| token_limits(deployment)).min().unwrap_or(0);
+        let is_litellm = deployments.iter().any(|deployment| deployment.access.provider.is_some());
         let place = if is_litellm { " (in LiteLLM's format, under model_info.quotum)" } else { "" };
+
         match usage {
             Usage::Exact => format!("Usage of {names} is counted exactly, because only requests are limited."),
             Usage::Bounded => format!(
@@ -184,9 +197,10 @@ fn usage(config: &Config) -> Vec<String> {
 }
 
 fn usage_of_callers(config: &Config, has_short_tokens: bool) -> String {
-    let is_bound = config.deployments.iter().all(|it| it.reserve == Reserve::Bound);
+    let is_bound = config.deployments.iter().all(|deployment| deployment.reserve == Reserve::Bound);
     let excess = if is_bound { "" } else { ", plus one request per pod," };
     let promise = format!("limits{excess} if it sets max_tokens and uses no server-side history, tools or files.");
+
     let remark = match (config.proxy.overruns(), has_short_tokens && !is_bound) {
         (Overruns::Repay, true) => {
             return format!(
@@ -204,18 +218,22 @@ fn usage_of_callers(config: &Config, has_short_tokens: bool) -> String {
         (Overruns::Prevent, true) => " Large requests can wait far below a token limit (overruns: prevent).",
         (Overruns::Prevent, false) => "",
     };
+
     format!("A caller stays within its enforced {promise}{remark}")
 }
 
 fn longest_wait(config: &Config) -> Option<String> {
-    let wait = config.deployments.iter().map(|it| it.wait).max()?;
-    let in_burst = config.deployments.iter().map(|it| it.burst_wait).max()?;
-    Some(match (readable(wait), readable(in_burst)) {
-        (usual, longest) if in_burst > wait => {
-            format!("A request is queued for up to {usual} (wait), or {longest} in a burst (burst_wait).")
-        }
-        _ if wait.is_zero() => "A request that does not fit is rejected instead of queued (wait: 0s).".into(),
-        (longest, _) => format!("A request is queued for up to {longest} (wait)."),
+    let wait = config.deployments.iter().map(|deployment| deployment.wait).max()?;
+    let in_burst = config.deployments.iter().map(|deployment| deployment.burst_wait).max()?;
+
+    let usual = readable(wait);
+    Some(if in_burst > wait {
+        let longest = readable(in_burst);
+        format!("A request is queued for up to {usual} (wait), or {longest} in a burst (burst_wait).")
+    } else if wait.is_zero() {
+        "A request that does not fit is rejected instead of queued (wait: 0s).".into()
+    } else {
+        format!("A request is queued for up to {usual} (wait).")
     })
 }
 
@@ -263,8 +281,9 @@ fn lost_pod(config: &Config, has_others: bool) -> String {
 
 /// Returns what a lost pod costs the deployments' windows of over a minute, if there are any.
 fn lost_day(config: &Config) -> Option<String> {
-    let enforcing = config.deployments.iter().filter(|it| it.mode != Mode::Observe && it.mode.has_rights());
-    let quotas = enforcing.flat_map(|it| rate_limits(it)).filter(|quota| is_recounted(**quota));
+    let enforcing =
+        config.deployments.iter().filter(|deployment| deployment.mode != Mode::Observe && deployment.mode.has_rights());
+    let quotas = enforcing.flat_map(|deployment| rate_limits(deployment)).filter(|quota| is_recounted(**quota));
     let length = readable(quotas.map(|quota| quota.window().duration()).max()?);
     Some(match config.gossip.lost_pods {
         LostPods::Keep => format!(
@@ -293,11 +312,19 @@ fn start_in_partition(config: &Config) -> String {
 }
 
 fn restart(config: &Config) -> String {
-    let longest = config.deployments.iter().flat_map(|it| rate_limits(it)).map(|quota| quota.window().duration()).max();
+    let longest = config
+        .deployments
+        .iter()
+        .flat_map(|deployment| rate_limits(deployment))
+        .map(|quota| quota.window().duration())
+        .max();
     let length = longest.map(|window| format!(" of up to {}", readable(window))).unwrap_or_default();
-    let mut quotas = config.deployments.iter().flat_map(|it| rate_limits(it));
-    let burst =
-        if quotas.any(|it| matches!(it.kind(), WindowKind::Bucket { .. })) { ", or a bucket's tokens," } else { "" };
+    let mut quotas = config.deployments.iter().flat_map(|deployment| rate_limits(deployment));
+    let burst = if quotas.any(|quota| matches!(quota.kind(), WindowKind::Bucket { .. })) {
+        ", or a bucket's tokens,"
+    } else {
+        ""
+    };
     let window = format!("a rate limit's window{length}{burst}");
     let effect = match (config.gossip.first_window, &config.state_dir) {
         (FirstWindow::Wait, _) => format!("can leave {window} unused, and never spends it twice (first_window: wait)"),

@@ -12,33 +12,38 @@ use crate::layer::parts::Profile;
 pub(super) fn observed(
     check: &mut Check<'_>,
     mode: &Text,
-    (limits, has_slots): (Option<&Spanned<Vec<Spanned<Limit>>>>, bool),
+    limits: Option<&Spanned<Vec<Spanned<Limit>>>>,
+    has_slots: bool,
     field: &str,
 ) -> Option<Box<Observed>> {
     let for_all = is_observed(check, mode, field).unwrap_or(false);
-    if let Some(mode) = mode.as_ref().filter(|_| limits.is_none() && !has_slots) {
+    if limits.is_none()
+        && !has_slots
+        && let Some(mode) = mode
+    {
         let message = "has no effect without `limits` or `max_parallel_requests` beside it. Set it on the rule instead";
         check.problem(mode.referenced, format!("{field}.mode"), message);
     }
+
     let mut limits = limits.cloned();
     let mut indexes = 0..;
-    limits.iter_mut().for_each(|limits| {
+    if let Some(limits) = &mut limits {
         limits.value.retain(|limit| {
             let field = format!("{field}.limits[{}]", indexes.next().unwrap_or_default());
             is_observed(check, &limit.value.mode, &field).unwrap_or(for_all)
         });
-    });
-    let (limits, slots) = (limits.filter(|limits| !limits.value.is_empty()), for_all && has_slots);
-    (limits.is_some() || slots).then(|| {
-        // Errors in the limits are reported when all of them are parsed.
-        let quiet = &mut Check::new("", None);
-        let budgets = limits::budgets(quiet, limits.as_ref(), field);
-        Box::new(Observed {
-            quotas: limits::quotas(quiet, limits, Location::UNKNOWN, field, Profile::none()),
-            budgets,
-            slots,
-        })
-    })
+    }
+    let limits = limits.filter(|limits| !limits.value.is_empty());
+    let slots = for_all && has_slots;
+    if limits.is_none() && !slots {
+        return None;
+    }
+
+    // Errors in the limits are reported when all of them are parsed.
+    let quiet = &mut Check::new("", None);
+    let budgets = limits::budgets(quiet, limits.as_ref(), field);
+    let quotas = limits::quotas(quiet, limits, Location::UNKNOWN, field, Profile::none());
+    Some(Box::new(Observed { quotas, budgets, slots }))
 }
 
 /// Parses a `mode`. Returns `None` if it is absent or invalid.

@@ -41,10 +41,12 @@ pub(super) fn issuers(check: &mut Check<'_>, written: Vec<Spanned<RawIssuer>>, s
         check.problem(extra.referenced, "issuers", "lists more than 1,000 issuers. Remove unused ones");
         return Vec::new();
     }
+
     let mut issuers: Vec<(usize, Issuer)> = Vec::new();
     for (i, Spanned { value, referenced: at, .. }) in written.into_iter().enumerate() {
         let mut entry = Entry { check, source, at, field: format!("issuers[{i}]") };
         let Some(issuer) = entry.issuer(&value) else { continue };
+
         let conflict = issuers.iter().filter(|(_, other)| other.name == issuer.name).find_map(|(at, other)| {
             if other.audiences.iter().any(|audience| issuer.audiences.contains(audience)) {
                 return Some((at, "Give the entries different audiences"));
@@ -56,8 +58,10 @@ pub(super) fn issuers(check: &mut Check<'_>, written: Vec<Spanned<RawIssuer>>, s
             let at = value.issuer.map_or(at, |name| name.referenced);
             entry.problem(at, "issuer", format!("appears twice: issuers[{other}] has it too. {advice}"));
         }
+
         issuers.push((i, issuer));
     }
+
     issuers.into_iter().map(|(_, issuer)| issuer).collect()
 }
 
@@ -77,15 +81,18 @@ impl Entry<'_, '_> {
     fn issuer(&mut self, written: &RawIssuer) -> Option<Issuer> {
         let name = self.name(written.issuer.as_ref());
         let keys = self.key_source(written, name);
+
         let hint = "the `aud` of the JWTs that are meant for this proxy, such as [quotum]";
         let field = format!("{}.audiences", self.field);
         let audiences = self.check.required(written.audiences.as_ref(), self.at, &field, hint);
         let audiences = audiences.map(|list| self.texts(list, "audiences", hint));
+
         let claims = self.claims(written.claims.as_ref());
         let mut require = Vec::new();
         if let Some(conditions) = &written.require {
             self.require(conditions, &[], &mut require);
         }
+
         let teams = written.teams.as_ref().map(|teams| {
             if !claims.contains_key(TEAM) {
                 let message = "has no effect without a claim for `team`. Add one, such as claims: { team: groups }";
@@ -93,6 +100,7 @@ impl Entry<'_, '_> {
             }
             self.texts(teams, "teams", "the groups that count as teams, such as [research, sales]")
         });
+
         Some(Issuer {
             name: name?.value.clone(),
             audiences: audiences?,
@@ -107,25 +115,28 @@ impl Entry<'_, '_> {
     fn name<'t>(&mut self, written: Option<&'t Spanned<String>>) -> Option<&'t Spanned<String>> {
         let hint = "the exact `iss` of the JWTs, such as https://login.example.invalid";
         let name = self.check.required(written, self.at, &format!("{}.issuer", self.field), hint)?;
+
         let text = &name.value;
         let is_http = text.get(..5).is_some_and(|scheme| scheme.eq_ignore_ascii_case("http:"));
         let problem = if text.is_empty() || text.contains(|c: char| c == '#' || c.is_control()) || text.trim() != text {
             format!("is not the name of an issuer. Write {hint}")
         } else if text.trim_end_matches('/').ends_with(DISCOVERY_PATH) {
             format!("is the URL of the discovery document. Remove {DISCOVERY_PATH} from it")
-        } else if let (true, Err(problem)) = (is_http, key_url(text)) {
+        } else if is_http && let Err(problem) = key_url(text) {
             problem.to_owned()
         } else {
             return Some(name);
         };
+
         self.problem(name.referenced, "issuer", problem);
         None
     }
 
     fn key_source(&mut self, written: &RawIssuer, name: Option<&Spanned<String>>) -> Option<KeySource> {
-        let [jwks_file, ca_file, token_file] =
-            [("jwks_file", &written.jwks_file), ("ca_file", &written.ca_file), ("token_file", &written.token_file)]
-                .map(|(field, path)| self.path(path.as_ref()?, field));
+        let jwks_file = written.jwks_file.as_ref().and_then(|path| self.path(path, "jwks_file"));
+        let ca_file = written.ca_file.as_ref().and_then(|path| self.path(path, "ca_file"));
+        let token_file = written.token_file.as_ref().and_then(|path| self.path(path, "token_file"));
+
         if let Some(path) = jwks_file {
             let others =
                 [("jwks_uri", &written.jwks_uri), ("ca_file", &written.ca_file), ("token_file", &written.token_file)];
@@ -136,11 +147,17 @@ impl Entry<'_, '_> {
             }
             return Some(KeySource::File(path));
         }
+
         if let Some(url) = &written.jwks_uri {
             let uri = key_url(&url.value).map_err(|problem| self.problem(url.referenced, "jwks_uri", problem)).ok()?;
             return Some(KeySource::Uri(Endpoint { uri, ca_file, token_file }));
         }
-        let name = name.filter(|_| written.jwks_file.is_none())?;
+
+        // An invalid `jwks_file` is already reported, and discovery is not tried in its place.
+        if written.jwks_file.is_some() {
+            return None;
+        }
+        let name = name?;
         let uri = key_url(&format!("{}{DISCOVERY_PATH}", name.value.trim_end_matches('/')));
         let Some(uri) = uri.ok().filter(|uri| uri.query().is_none()) else {
             let message = "is not a URL like https://HOST/PATH, so its keys cannot be found by OIDC discovery. Correct \
@@ -181,6 +198,7 @@ impl Entry<'_, '_> {
             self.problem(written.referenced, "claims", message);
             return claims;
         };
+
         for (label, claim) in entries {
             let field = format!("claims.{label}");
             if [KEY, MODEL].contains(&label.as_str()) {
@@ -194,21 +212,20 @@ impl Entry<'_, '_> {
 
     /// Adds the conditions on the claims under `path`. A nested mapping stands for a nested object.
     fn require(&mut self, written: &Spanned<Tree>, path: &[String], conditions: &mut Vec<(ClaimPath, Vec<String>)>) {
-        match (&written.value, list(self.source, written).as_deref()) {
-            (Tree::Map(entries), _) if path.is_empty() || !entries.is_empty() => {
-                for (name, value) in entries {
-                    self.require(value, &[path, std::slice::from_ref(name)].concat(), conditions);
-                }
+        if let Tree::Map(entries) = &written.value
+            && (path.is_empty() || !entries.is_empty())
+        {
+            for (name, value) in entries {
+                self.require(value, &[path, std::slice::from_ref(name)].concat(), conditions);
             }
-            _ if path.is_empty() => {
-                let message = "is not a mapping. Write { name: value } for each claim, such as { groups: ai-users }";
-                self.problem(written.referenced, "require", message);
-            }
-            (_, Some(values)) => conditions.push((ClaimPath(path.to_vec()), values.to_vec())),
-            _ => {
-                let message = "needs one or more values, one of which the claim must equal or contain";
-                self.problem(written.referenced, &format!("require.{}", path.join(".")), message);
-            }
+        } else if path.is_empty() {
+            let message = "is not a mapping. Write { name: value } for each claim, such as { groups: ai-users }";
+            self.problem(written.referenced, "require", message);
+        } else if let Some(values) = list(self.source, written) {
+            conditions.push((ClaimPath(path.to_vec()), values));
+        } else {
+            let message = "needs one or more values, one of which the claim must equal or contain";
+            self.problem(written.referenced, &format!("require.{}", path.join(".")), message);
         }
     }
 }

@@ -24,7 +24,7 @@ pub use super::model::callers::{
     AllowedModels, Callers, KEY, KeyEntry, KeyHash, LabelValues, MODEL, PerCallerRule, USER, check_key_name,
     parse_expiry,
 };
-use super::model::callers::{MODEL_GROUP, describe, is_pattern, parse_hash};
+use super::model::callers::{MODEL_GROUP, ModelGroups, describe, is_pattern, parse_hash};
 use super::model::problem::Problem;
 use super::model::secret_files::{self, FileError};
 use super::model::summary;
@@ -143,6 +143,7 @@ pub(in crate::config) fn parse(text: &str, name: &str) -> Result<Option<Callers>
     options.non_finite_float_policy = NonFiniteFloatPolicy::AsString;
     let written: Option<RawCallers> = diagnostics::parse_with(text, name, &options)
         .map_err(|problems| problems.into_iter().map(without_unknown_name).collect::<Vec<_>>())?;
+
     let mut check = Check::new(name, None);
     let callers = written.map(|written| callers(&mut check, written, text));
     if check.problems.is_empty() { Ok(callers) } else { Err(check.problems) }
@@ -162,40 +163,84 @@ fn without_unknown_name(mut problem: Problem) -> Problem {
 
 fn callers(check: &mut Check<'_>, written: RawCallers, source: &str) -> Callers {
     let model_groups = model_lists::groups(check, written.model_groups, source);
-    let mut keys: BTreeMap<KeyHash, Arc<KeyEntry>> = BTreeMap::new();
-    for (i, key) in written.keys.unwrap_or_default().0.into_iter().enumerate() {
+    let keys = parse_keys(check, written.keys.unwrap_or_default(), &model_groups, source);
+    let mut zone_names = BTreeSet::new();
+    let rules = parse_rules(check, written.callers.unwrap_or_default(), &model_groups, source, &mut zone_names);
+
+    let raw_issuers = written.issuers.unwrap_or_default();
+    let places = Vec::from_iter(raw_issuers.iter().map(|issuer| issuer.referenced));
+    let issuers = issuers(check, raw_issuers, source);
+    for (i, (issuer, at)) in issuers.iter().zip(places).enumerate() {
+        if issuer.labels().any(|label| model_groups.define(label)) {
+            check.problem(at, format!("issuers[{i}].claims"), GROUP_IS_BUILT_IN);
+        }
+    }
+
+    let rejects_missing_labels =
+        check.choice(written.missing_label, "missing_label", &[("warn", false), ("reject", true)]);
+    let overruns = check.written_choice(written.overruns, "overruns", &crate::pod::settings::OVERRUNS);
+    let zone_names =
+        zone_names.into_iter().filter_map(|name| Some((crate::pod::zone::parse(&name).ok()?, name))).collect();
+    Callers { rules, keys, rejects_missing_labels, overruns, issuers, model_groups, zone_names }
+}
+
+fn parse_keys(
+    check: &mut Check<'_>,
+    written: RawKeys,
+    model_groups: &ModelGroups,
+    source: &str,
+) -> BTreeMap<KeyHash, Arc<KeyEntry>> {
+    let mut keys = BTreeMap::new();
+    for (i, key) in written.0.into_iter().enumerate() {
         let at = key.referenced;
         let field = format!("keys[{i}]");
         let Some((hash, known)) = parse_key(check, key.value, at, &field, source) else { continue };
-        if known.labels.names().chain(known.headers.keys().map(String::as_str)).any(|it| model_groups.define(it)) {
+
+        if known.labels.names().chain(known.headers.keys().map(String::as_str)).any(|label| model_groups.define(label))
+        {
             check.problem(at, &field, GROUP_IS_BUILT_IN);
         }
         if keys.insert(hash, Arc::new(known)).is_some() {
             check.problem(at, field, "its sha256 appears twice in the file. Remove one of the entries");
         }
     }
-    let mut templates: Vec<PerCallerRule> = Vec::new();
+    keys
+}
+
+/// Parses the rules under `callers`, and adds the time zones that their limits name to `zone_names`.
+fn parse_rules(
+    check: &mut Check<'_>,
+    written: Vec<Spanned<RawRule>>,
+    model_groups: &ModelGroups,
+    source: &str,
+    zone_names: &mut BTreeSet<String>,
+) -> Vec<PerCallerRule> {
+    let mut rules = Vec::new();
+    // The sets of labels that already have a rule without `only`.
     let mut general = BTreeSet::new();
     let mut patterns = 0;
-    let mut zone_names = BTreeSet::new();
     // For each set of labels, the lasting and the expiring rule that list each caller.
     let mut listed: BTreeMap<(Vec<String>, bool), BTreeMap<LabelValues, usize>> = BTreeMap::new();
-    for (i, template) in written.callers.into_iter().flatten().enumerate() {
+
+    for (i, template) in written.into_iter().enumerate() {
         let at = template.referenced;
         let field = format!("callers[{i}]");
+
         let budgets = limits::budgets(check, template.value.limits.as_ref(), &field);
         let slots = template.value.max_parallel_requests.as_ref();
         let max_parallel_requests = limits::slots(check, slots, &field);
         let wait = limits::slot_wait(check, template.value.wait, slots.is_some(), &field);
         let limits = template.value.limits.as_ref();
-        let zones = limits.iter().flat_map(|it| &it.value).filter_map(|limit| limit.value.time_zone.as_ref());
+        let zones = limits.iter().flat_map(|list| &list.value).filter_map(|limit| limit.value.time_zone.as_ref());
         zone_names.extend(zones.filter_map(|zone| only::spelled(source, zone)).map(str::to_owned));
-        let observed = dry_run::observed(check, &template.value.mode, (limits, slots.is_some()), &field);
+        let observed = dry_run::observed(check, &template.value.mode, limits, slots.is_some(), &field);
+
         let is_blocked = template.value.blocked;
         let has_access = is_blocked.is_some() || template.value.models.is_some();
-        let models = template.value.models.and_then(|it| {
-            models(&it, source).map_err(|why| check.problem(it.referenced, format!("{field}.models"), why)).ok()
+        let models = template.value.models.and_then(|list| {
+            models(&list, source).map_err(|why| check.problem(list.referenced, format!("{field}.models"), why)).ok()
         });
+
         // Such rules add up, so that blocking a caller never conflicts with the rule that sets its limits.
         let has_only_access = has_access && slots.is_none() && limits.is_none();
         let quotas = if limits.is_none() && (slots.is_some() || has_access) {
@@ -203,6 +248,7 @@ fn callers(check: &mut Check<'_>, written: RawCallers, source: &str) -> Callers 
         } else {
             quotas(check, template.value.limits, at, &field)
         };
+
         let path = format!("{field}.each");
         let each = check.required(
             template.value.each,
@@ -219,6 +265,7 @@ fn callers(check: &mut Check<'_>, written: RawCallers, source: &str) -> Callers 
         let mut seen = BTreeSet::new();
         named.retain(|label| seen.insert(label.clone()));
         let labels = Vec::from_iter(seen);
+
         if has_access && (labels.iter().any(|label| label == MODEL) || template.value.mode.is_some()) {
             check.problem(
                 at,
@@ -229,13 +276,17 @@ fn callers(check: &mut Check<'_>, written: RawCallers, source: &str) -> Callers 
         if has_access && labels.iter().any(|label| model_groups.define(label)) {
             check.problem(at, &field, format!("`models` and `blocked` need a rule without the label `{MODEL_GROUP}`"));
         }
-        let expires = template.value.expires.and_then(|it| {
+
+        let expires = template.value.expires.and_then(|expiry| {
             let needs_only = "needs `only`. To change a limit of all callers for a time, list them as \"*\"";
-            let time = if template.value.only.is_some() { parse_expiry(&it.value) } else { Err(needs_only) };
-            time.map_err(|why| check.problem(it.referenced, format!("{field}.expires"), why)).ok()
+            let time = if template.value.only.is_some() { parse_expiry(&expiry.value) } else { Err(needs_only) };
+            time.map_err(|why| check.problem(expiry.referenced, format!("{field}.expires"), why)).ok()
         });
         let has_expired = expires.is_some_and(|time| time <= jiff::Timestamp::now());
-        let (mut only, mut apart) = (Vec::new(), BTreeMap::new());
+
+        let mut only = Vec::new();
+        // The callers of a rule that cannot conflict with other rules.
+        let mut apart = BTreeMap::new();
         if let Some(written) = &template.value.only {
             let field = format!("{field}.only");
             let listed = if has_only_access || has_expired {
@@ -243,7 +294,7 @@ fn callers(check: &mut Check<'_>, written: RawCallers, source: &str) -> Callers 
             } else {
                 listed.entry((labels.clone(), expires.is_some())).or_default()
             };
-            let groups = (!has_expired).then_some(&model_groups);
+            let groups = (!has_expired).then_some(model_groups);
             for (values, at) in (Only { source, labels: &named, field: &field, groups }).parse(check, written) {
                 if !has_expired && is_pattern(&labels, &values) {
                     patterns += 1;
@@ -255,6 +306,7 @@ fn callers(check: &mut Check<'_>, written: RawCallers, source: &str) -> Callers 
                         );
                     }
                 }
+
                 match listed.entry(values) {
                     Entry::Vacant(entry) => {
                         only.push(entry.key().clone());
@@ -262,7 +314,8 @@ fn callers(check: &mut Check<'_>, written: RawCallers, source: &str) -> Callers 
                     }
                     Entry::Occupied(entry) if *entry.get() == i => {}
                     Entry::Occupied(entry) => {
-                        let (caller, other) = (describe(&labels, entry.key()), entry.get());
+                        let caller = describe(&labels, entry.key());
+                        let other = entry.get();
                         let message =
                             format!("{caller} appears twice: callers[{other}] lists it too. Keep it in one rule");
                         check.problem(at, &field, message);
@@ -276,7 +329,8 @@ fn callers(check: &mut Check<'_>, written: RawCallers, source: &str) -> Callers 
                 "appears twice. Merge the limits of both rules into one list, or add `only` to one",
             );
         }
-        templates.push(PerCallerRule {
+
+        rules.push(PerCallerRule {
             labels,
             only,
             expires,
@@ -289,28 +343,7 @@ fn callers(check: &mut Check<'_>, written: RawCallers, source: &str) -> Callers 
             is_blocked,
         });
     }
-    let raw_issuers = written.issuers.unwrap_or_default();
-    let places = Vec::from_iter(raw_issuers.iter().map(|issuer| issuer.referenced));
-    let issuers = issuers(check, raw_issuers, source);
-    for (i, (issuer, at)) in issuers.iter().zip(places).enumerate() {
-        if issuer.labels().any(|label| model_groups.define(label)) {
-            check.problem(at, format!("issuers[{i}].claims"), GROUP_IS_BUILT_IN);
-        }
-    }
-    let rejects_missing_labels =
-        check.choice(written.missing_label, "missing_label", &[("warn", false), ("reject", true)]);
-    Callers {
-        rules: templates,
-        keys,
-        rejects_missing_labels,
-        overruns: check.written_choice(written.overruns, "overruns", &crate::pod::settings::OVERRUNS),
-        issuers,
-        model_groups,
-        zone_names: zone_names
-            .into_iter()
-            .filter_map(|name| Some((crate::pod::zone::parse(&name).ok()?, name)))
-            .collect(),
-    }
+    rules
 }
 
 /// Parses one label name or a list of them.
@@ -349,10 +382,12 @@ fn parse_key(
         }
         parsed
     });
+
     let mut labels = written.labels;
     for (name, value) in [(USER, written.user), ("team", written.team)] {
         labels.extend(value.map(|value| (name.to_owned(), value.value)));
     }
+
     let mut headers = BTreeMap::new();
     for (label, header) in written.gateway {
         match header.value.parse() {
@@ -362,17 +397,20 @@ fn parse_key(
             }
         }
     }
+
     for reserved in [KEY, MODEL] {
         if labels.contains_key(reserved) || headers.contains_key(reserved) {
             check.problem(at, field, format!("`{reserved}` is a built-in label. Choose another name"));
         }
     }
-    let limits = (written.limits.as_ref(), written.max_parallel_requests.is_some());
-    let observed = dry_run::observed(check, &written.mode, limits, field);
+
+    let has_slots = written.max_parallel_requests.is_some();
+    let observed = dry_run::observed(check, &written.mode, written.limits.as_ref(), has_slots, field);
     let budgets = limits::budgets(check, written.limits.as_ref(), field);
     let quotas = if written.limits.is_some() { quotas(check, written.limits, at, field) } else { Vec::new() };
     let max_parallel_requests = limits::slots(check, written.max_parallel_requests.as_ref(), field);
-    let wait = limits::slot_wait(check, written.wait.map(|it| *it), written.max_parallel_requests.is_some(), field);
+    let wait = limits::slot_wait(check, written.wait.map(|wait| *wait), has_slots, field);
+
     let mut reject = |at, name: &str, message: &str| check.problem(at, format!("{field}.{name}"), message);
     let name = written.name.and_then(|name| {
         check_key_name(&name.value).map_err(|why| reject(name.referenced, "name", why)).ok()?;
@@ -380,9 +418,11 @@ fn parse_key(
     });
     let expires = written
         .expires
-        .and_then(|it| parse_expiry(&it.value).map_err(|why| reject(it.referenced, "expires", why)).ok());
-    let models =
-        written.models.and_then(|it| models(&it, source).map_err(|why| reject(it.referenced, "models", why)).ok());
+        .and_then(|expiry| parse_expiry(&expiry.value).map_err(|why| reject(expiry.referenced, "expires", why)).ok());
+    let models = written
+        .models
+        .and_then(|list| models(&list, source).map_err(|why| reject(list.referenced, "models", why)).ok());
+
     Some((
         hash?,
         KeyEntry {

@@ -21,12 +21,14 @@ pub(super) fn groups(check: &mut Check<'_>, written: Option<Spanned<Tree>>, sour
         );
         return groups;
     };
+
     for (name, list) in entries {
         let mut reject = |why| check.problem(list.referenced, format!("model_groups.{name}"), why);
+        if !(1..=256).contains(&name.len()) || name.contains('*') {
+            reject("needs a name of 1 to 256 bytes, without `*`");
+            continue;
+        }
         match models(list, source) {
-            _ if !(1..=256).contains(&name.len()) || name.contains('*') => {
-                reject("needs a name of 1 to 256 bytes, without `*`")
-            }
             Ok(models) if models.names().next().is_none() => {
                 reject("is empty. List at least one model, or remove the group")
             }
@@ -34,6 +36,7 @@ pub(super) fn groups(check: &mut Check<'_>, written: Option<Spanned<Tree>>, sour
             Err(why) => reject(why),
         }
     }
+
     if groups.0.iter().flat_map(|(_, models)| models.names()).count() > MAX_GROUPED {
         check.problem(written.referenced, "model_groups", "lists more than 1,000 names. Use prefixes, such as gpt-5*");
     }

@@ -31,6 +31,7 @@ impl Only<'_> {
             let message = "is empty, so the rule applies to no caller. List at least one value, or remove the rule";
             check.problem(written.referenced, self.field, message);
         }
+
         let mut callers = Vec::new();
         for entry in entries {
             match self.caller(entry) {
@@ -54,6 +55,7 @@ impl Only<'_> {
         if nodes.len() != self.labels.len() {
             return Err(self.wrong_shape());
         }
+
         let mut pairs: Vec<_> = self.labels.iter().zip(nodes).collect();
         pairs.sort_by_key(|(label, _)| *label);
         pairs.into_iter().map(|(label, node)| self.value(label, node)).collect()
@@ -69,6 +71,7 @@ impl Only<'_> {
                 Vec::from_iter(groups.names()).join(", ")
             ));
         }
+
         if label != KEY {
             return Ok(text.into());
         }

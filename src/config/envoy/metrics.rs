@@ -32,9 +32,11 @@ impl Check<'_> {
         if in_milliseconds {
             metrics.time_scale = 1.0;
         }
+
         let is_wanted = self.is_enabled("USE_PROMETHEUS");
-        let [address, path, mapper] =
-            ["PROMETHEUS_ADDR", "PROMETHEUS_PATH", "PROMETHEUS_MAPPER_YAML"].map(|name| self.ratelimit_variable(name));
+        let address = self.ratelimit_variable("PROMETHEUS_ADDR");
+        let path = self.ratelimit_variable("PROMETHEUS_PATH");
+        let mapper = self.ratelimit_variable("PROMETHEUS_MAPPER_YAML");
         if metrics.is_disabled || !is_wanted {
             if metrics.is_disabled && is_wanted {
                 warnings.push("USE_PROMETHEUS has no effect, because DISABLE_STATS is set.".into());
@@ -44,6 +46,7 @@ impl Check<'_> {
             }
             return metrics;
         }
+
         let path = path.map_or_else(|| "/metrics".into(), |path| format!("/{}", path.trim_start_matches('/')));
         metrics.export = export(address.as_deref().unwrap_or(":9090"), path, admin, warnings);
         if let Some(scale) = mapper.and_then(|file| mapped_scale(Path::new(&file), warnings)) {
@@ -66,11 +69,17 @@ fn export(address: &str, path: String, admin: Listen, warnings: &mut Vec<String>
         ));
         return None;
     };
-    let [own, admin] = [listen, admin].map(address_of);
-    let [own_is_everywhere, admin_is_everywhere] = [own, admin].map(|at| at.ip().is_unspecified());
-    if own.port() == 0 || own.port() != admin.port() || !(own == admin || own_is_everywhere || admin_is_everywhere) {
+
+    let own = address_of(listen);
+    let admin = address_of(admin);
+    let own_is_everywhere = own.ip().is_unspecified();
+    let admin_is_everywhere = admin.ip().is_unspecified();
+    let has_same_port = own.port() != 0 && own.port() == admin.port();
+    let overlaps = has_same_port && (own == admin || own_is_everywhere || admin_is_everywhere);
+    if !overlaps {
         return Some(Export { listen: Some(listen), path });
     }
+
     if own_is_everywhere != admin_is_everywhere {
         let result = if admin_is_everywhere { "without descriptor values" } else { "only there" };
         warnings.push(format!(
@@ -78,6 +87,7 @@ fn export(address: &str, path: String, admin: Listen, warnings: &mut Vec<String>
              Choose another port."
         ));
     }
+
     // Descriptor values must not be exposed on more addresses than the operator configured.
     (own_is_everywhere || !admin_is_everywhere).then_some(Export { listen: None, path })
 }
@@ -96,16 +106,20 @@ fn mapped_scale(path: &Path, warnings: &mut Vec<String>) -> Option<f64> {
     let mut warn = |problem: String| {
         warnings.push(format!("PROMETHEUS_MAPPER_YAML: {problem}. Metrics have their standard names and labels."));
     };
+
     let text = secret_files::read(path).and_then(|bytes| secret_files::text(path, bytes));
     let text = text.map_err(|error| warn(error.to_string())).ok()?;
     let file = serde_saphyr::from_str::<Value>(&text);
     let file = file.map_err(|_| warn(format!("{} is not valid YAML", path.display()))).ok()?;
+
     let mappings = file["mappings"].as_array().map_or(&[][..], Vec::as_slice);
     let times = mappings.iter().find(|mapping| mapping["name"] == RESPONSE_TIME);
-    let is_histogram = times.is_some_and(|it| it["timer_type"] == "histogram" || it["observer_type"] == "histogram");
+    let is_histogram =
+        times.is_some_and(|mapping| mapping["timer_type"] == "histogram" || mapping["observer_type"] == "histogram");
     if !(is_histogram && file["defaults"].is_null() && are_standard(mappings)) {
         warn(format!("{} has custom mappings, which are not supported", path.display()));
     }
+
     Some(times?["scale"].as_f64().filter(|scale| *scale > 0.0).unwrap_or(1.0))
 }
 
@@ -121,6 +135,7 @@ fn are_standard(mappings: &[Value]) -> bool {
         ("ratelimit_service_config_load_error", Value::Null),
     ];
     let standard: Vec<_> = rules.chain(others).collect();
+
     let found = mappings.iter().map(|mapping| {
         let is_plain = mapping.as_object()?.keys().all(|field| PLAIN_FIELDS.contains(&field.as_str()));
         standard.iter().position(|(name, labels)| is_plain && mapping["name"] == *name && mapping["labels"] == *labels)

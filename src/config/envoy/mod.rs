@@ -29,26 +29,31 @@ impl Check<'_> {
     pub(in crate::config) fn envoy(&mut self, file: Option<Rls>, is_ratelimit: bool) -> Option<Service> {
         let file = file.or_else(|| is_ratelimit.then(Rls::default))?;
         self.report_unsupported(is_ratelimit);
-        let grpc = self.listen_address(["GRPC_HOST", "GRPC_PORT"], file.listen, "rls.listen", GRPC_PORT);
-        let http = self.listen_address(["HOST", "PORT"], file.http, "rls.http", HTTP_PORT);
+
+        let grpc = self.listen_address("GRPC_HOST", "GRPC_PORT", file.listen, "rls.listen", GRPC_PORT);
+        let http = self.listen_address("HOST", "PORT", file.http, "rls.http", HTTP_PORT);
+
         let path = file.rules.map(|rules| rules.value).map_or_else(|| self.runtime_path(), PathBuf::from);
         let selection = self.selection(path == self.runtime_path());
         let merges = self.is_enabled("MERGE_DOMAIN_CONFIG");
         let xds = self.xds();
-        let secured = self.server_tls();
+        let grpc_tls = self.server_tls();
         let connection_age = self.connection_age();
+
         let rules = if xds.is_some() || self.skip_if_offline("rls.rules", &path.display().to_string()) {
             Rules::default()
         } else {
             // Invalid rules never prevent startup. The pod reports them when it loads the rules.
             rules::load(&path, selection, merges).map(|(rules, _)| rules).unwrap_or_default()
         };
+
         let mut charges = std::collections::BTreeMap::new();
         for (domain, written) in file.domains.into_iter().filter(|(_, written)| written.charge.is_some()) {
             let known = [("always", Charge::Always), ("reserve", Charge::Reserve)];
-            charges
-                .insert(domain.clone(), self.choice(written.charge, &format!("rls.domains.{domain}.charge"), &known));
+            let charge = self.choice(written.charge, &format!("rls.domains.{domain}.charge"), &known);
+            charges.insert(domain, charge);
         }
+
         let headers = [
             self.variable_or("LIMIT_LIMIT_HEADER", "RateLimit-Limit"),
             self.variable_or("LIMIT_REMAINING_HEADER", "RateLimit-Remaining"),
@@ -56,7 +61,7 @@ impl Check<'_> {
         ];
         let health = self.health(xds.is_some());
         let stops = self.is_enabled("STOP_CACHE_KEY_INCREMENT_WHEN_OVERLIMIT");
-        let answers = ResponseOptions {
+        let response_options = ResponseOptions {
             charges,
             default_charge: if stops { Charge::Exceeded } else { Charge::Always },
             headers: self.is_enabled("LIMIT_RESPONSE_HEADERS_ENABLED").then_some(headers),
@@ -64,6 +69,7 @@ impl Check<'_> {
             shadow_mode: self.is_enabled("SHADOW_MODE"),
             quota_mode: self.is_enabled("QUOTA_MODE"),
         };
+
         let metrics = Metrics::default();
         Some(Service {
             grpc,
@@ -73,9 +79,9 @@ impl Check<'_> {
             selection,
             rules,
             xds,
-            grpc_tls: secured,
+            grpc_tls,
             connection_age,
-            response_options: answers,
+            response_options,
             metrics,
             health,
         })
@@ -99,6 +105,7 @@ impl Check<'_> {
             self.reject(&setting, "must be FILE or GRPC_XDS_SOTW");
             return None;
         }
+
         let is_secured = self.is_enabled("CONFIG_GRPC_XDS_SERVER_USE_TLS");
         let at = self.variable_setting("CONFIG_GRPC_XDS_SERVER_URL").unwrap_or_else(|| Setting {
             text: "localhost:18000".into(),
@@ -110,6 +117,7 @@ impl Check<'_> {
             self.reject(&at, "is not a valid address. Write it like envoy-gateway:18001");
             return None;
         };
+
         let tls = |check: &mut Self, name| if is_secured { check.variable_setting(name) } else { None };
         let files = ["CONFIG_GRPC_XDS_CLIENT_TLS_CERT", "CONFIG_GRPC_XDS_CLIENT_TLS_KEY"].map(|name| tls(self, name));
         let pair = match files {
@@ -124,11 +132,13 @@ impl Check<'_> {
                 None
             }
         };
+
         let authority = tls(self, "CONFIG_GRPC_XDS_SERVER_TLS_CACERT").and_then(|file| {
             let path = PathBuf::from(&file.text);
             let found = secret_files::read(&path).and_then(|bytes| secret_files::authorities(&path, &bytes));
             self.usable(&file, found).map(|_| path)
         });
+
         let name = tls(self, "CONFIG_GRPC_XDS_SERVER_TLS_SAN").map(|name| name.text);
         let node = self.variable_or("CONFIG_GRPC_XDS_NODE_ID", "default");
         Some(Xds { server, node, pair, authority, name, client: self.xds_client() })
@@ -141,9 +151,10 @@ impl Check<'_> {
         if !uses_tls {
             return None;
         }
-        let [Some(certificate), Some(key)] =
-            ["GRPC_SERVER_TLS_CERT", "GRPC_SERVER_TLS_KEY"].map(|name| self.variable_setting(name))
-        else {
+
+        let certificate = self.variable_setting("GRPC_SERVER_TLS_CERT");
+        let key = self.variable_setting("GRPC_SERVER_TLS_KEY");
+        let (Some(certificate), Some(key)) = (certificate, key) else {
             self.problem(
                 Location::UNKNOWN,
                 "GRPC_SERVER_USE_TLS",
@@ -151,6 +162,7 @@ impl Check<'_> {
             );
             return None;
         };
+
         let tls = self.pair(&certificate, &key)?;
         let authorities = self.variable_setting("GRPC_CLIENT_TLS_CACERT").map_or(Some(Vec::new()), |file| {
             let path = Path::new(&file.text);
@@ -171,7 +183,7 @@ impl Check<'_> {
     }
 
     /// Returns a listen address from envoyproxy/ratelimit's host and port variables, or else from the file.
-    fn listen_address(&mut self, [host, port]: [&str; 2], file: Text, field: &str, default: u16) -> Listen {
+    fn listen_address(&mut self, host: &str, port: &str, file: Text, field: &str, default: u16) -> Listen {
         let number = self.ratelimit_variable(port);
         let setting = match (self.variable(host), &number) {
             (None, None) => file.map(|text| self.written(text, field)),
@@ -182,13 +194,14 @@ impl Check<'_> {
                 Some(Setting { text, place: "environment".into(), field: port.into() })
             }
         };
+
         self.listen(setting).unwrap_or(Listen::Everywhere(default))
     }
 
     /// Returns which rule files to read. `is_runtime` is true if the directory comes from the `RUNTIME_*` variables.
     pub(in crate::config) fn selection(&mut self, is_runtime: bool) -> Selection {
-        let [ignores_dotfiles, watches_root] = ["RUNTIME_IGNOREDOTFILES", "RUNTIME_WATCH_ROOT"]
-            .map(|name| self.tuning(name, "true or false", ratelimit::boolean));
+        let ignores_dotfiles = self.tuning("RUNTIME_IGNOREDOTFILES", "true or false", ratelimit::boolean);
+        let watches_root = self.tuning("RUNTIME_WATCH_ROOT", "true or false", ratelimit::boolean);
         Selection {
             ignores_dotfiles: ignores_dotfiles == Some(true),
             has_siblings: is_runtime && watches_root != Some(false),

@@ -55,6 +55,7 @@ pub(crate) fn parse(RuleFile { path, is_optional, bytes }: RuleFile) -> Document
     let origin = path.display().to_string();
     let text = bytes.map_err(|why| (format!("cannot be read: {why}"), true));
     let text = text.and_then(|bytes| decode(&path, bytes).map_err(|why| (why, false)));
+
     let (domain, warnings) = match text {
         Ok(text) => {
             let (text, ignored) = first_document(&text);
@@ -69,6 +70,7 @@ pub(crate) fn parse(RuleFile { path, is_optional, bytes }: RuleFile) -> Document
             (Err(vec![Problem { unreadable, ..problem(origin.clone(), WHOLE_FILE, why) }]), Vec::new())
         }
     };
+
     Document { origin, is_optional, domain, warnings }
 }
 
@@ -81,26 +83,32 @@ pub(in crate::config) fn decode(path: &Path, bytes: Vec<u8>) -> Result<String, S
     let unit = match bytes[..] {
         [0xff, 0xfe, ..] => u16::from_le_bytes,
         [0xfe, 0xff, ..] => u16::from_be_bytes,
-        _ if bytes.contains(&0) => return Err("is binary, or UTF-16 without a byte order mark".into()),
         _ => {
+            if bytes.contains(&0) {
+                return Err("is binary, or UTF-16 without a byte order mark".into());
+            }
             return secret_files::text(path, bytes).map_err(|error| match error {
                 FileError::Unusable(_, why) => why,
                 other => other.to_string(),
             });
         }
     };
+
     let units: Vec<u16> = bytes[2..].as_chunks().0.iter().map(|pair| unit(*pair)).collect();
     String::from_utf16(&units).map_err(|_| "is not valid UTF-16. Save it as UTF-8".into())
 }
 
 /// Returns the first YAML document that is not empty, with its line numbers unchanged, and the line of the next one.
 pub(in crate::config) fn first_document(text: &str) -> (String, Option<usize>) {
-    let (mut first, mut has_begun, mut has_ended) = (String::new(), false, false);
+    let mut first = String::new();
+    let mut has_begun = false;
+    let mut has_ended = false;
     for (i, line) in text.split_inclusive('\n').enumerate() {
         let after_marker = line.strip_prefix("---").or_else(|| line.strip_prefix("..."));
         let after_marker = after_marker.filter(|rest| rest.chars().next().is_none_or(char::is_whitespace));
         let content = after_marker.unwrap_or(line).trim();
         let is_blank = content.is_empty() || content.starts_with('#') || line.starts_with('%');
+
         has_ended |= has_begun && after_marker.is_some();
         has_begun |= !is_blank;
         if !has_ended {
@@ -133,8 +141,11 @@ impl<'a> Fields<'a> {
 
     /// Returns the likely misspelling of field `name`, if the mapping has one and lacks the field itself.
     fn misspelling(&self, name: &str) -> Option<&'a str> {
+        if self.get(name).is_some() {
+            return None;
+        }
         let mut names = self.entries.iter().map(|(other, _)| other.as_str());
-        names.find(|other| *other != name && resembles(other, name)).filter(|_| self.get(name).is_none())
+        names.find(|other| *other != name && resembles(other, name))
     }
 }
 
@@ -182,6 +193,7 @@ impl Parser<'_> {
             self.warn(Location::UNKNOWN, WHOLE_FILE, "is empty, so it has no rules");
             return Ok(None);
         };
+
         let domain = self.fields(&root, "", FILE_FIELDS).map(|fields| {
             let name = self.required(&fields, "domain", "the domain that Envoy's filter names");
             let place = self.place(fields.get("domain").map_or(fields.at, |node| node.referenced));
@@ -197,10 +209,12 @@ impl Parser<'_> {
             self.problem(node.referenced, own, "not a mapping");
             return None;
         };
+
         let fields = Fields { path, at: node.referenced, entries };
         let mut unknown = 0;
         for (i, (name, value)) in entries.iter().enumerate() {
-            let (at, name) = (value.referenced, name.as_str());
+            let at = value.referenced;
+            let name = name.as_str();
             if known.contains(&name) {
                 if entries[..i].iter().any(|(other, _)| other == name) {
                     self.warn(at, &fields.path(name), "is set more than once. The last value is used");
@@ -235,6 +249,7 @@ impl Parser<'_> {
             Tree::Number(_) | Tree::Flag(_) => spelled().map(str::to_owned),
             _ => None,
         };
+
         if text.is_none() {
             self.problem(node.referenced, &fields.path(name), "not a string. Put it in quotes");
         }
@@ -272,26 +287,39 @@ impl Parser<'_> {
 
     /// Returns the rules in `descriptors`, or `None` if they cannot be read.
     fn entries(&mut self, fields: &Fields<'_>) -> Option<Vec<Entry>> {
-        let list = self.list(fields, "descriptors").filter(|_| fields.misspelling("descriptors").is_none())?;
+        let list = self.list(fields, "descriptors")?;
+        if fields.misspelling("descriptors").is_some() {
+            return None;
+        }
+
+        // Each rule collects its own problems, so those of its parent are set aside.
         let outer = std::mem::take(&mut self.problems);
-        let entries = list.iter().enumerate().map(|(i, node)| {
+        let mut entries = Vec::with_capacity(list.len());
+        for (i, node) in list.iter().enumerate() {
             let field = format!("{}[{i}]", fields.path("descriptors"));
             let entry = self.entry(node, &field).unwrap_or_default();
-            Entry { place: self.place(node.referenced), field, problems: std::mem::take(&mut self.problems), ..entry }
-        });
-        let entries = entries.collect();
+            let problems = std::mem::take(&mut self.problems);
+            entries.push(Entry { place: self.place(node.referenced), field, problems, ..entry });
+        }
         self.problems = outer;
+
         Some(entries)
     }
 
     fn entry(&mut self, node: &Node, path: &str) -> Option<Entry> {
         let fields = self.fields(node, path, RULE_FIELDS)?;
+
         // A misspelled field makes the rule invalid, but still identifies it and its children.
-        let [key, value] = ["key", "value"].map(|name| self.string(&fields, fields.misspelling(name).unwrap_or(name)));
-        let (key, value) = (key?, value?);
-        let [shadow_mode, quota_mode, is_shared, detailed_metric, value_to_metric] =
-            ["shadow_mode", "quota_mode", "share_threshold", "detailed_metric", "value_to_metric"]
-                .map(|name| self.flag(&fields, name));
+        let key = self.string(&fields, fields.misspelling("key").unwrap_or("key"));
+        let value = self.string(&fields, fields.misspelling("value").unwrap_or("value"));
+        let (Some(key), Some(value)) = (key, value) else { return None };
+
+        let shadow_mode = self.flag(&fields, "shadow_mode");
+        let quota_mode = self.flag(&fields, "quota_mode");
+        let is_shared = self.flag(&fields, "share_threshold");
+        let detailed_metric = self.flag(&fields, "detailed_metric");
+        let value_to_metric = self.flag(&fields, "value_to_metric");
+
         let metadata = self.metadata(&fields);
         let limit = fields.get("rate_limit").and_then(|node| self.limit(node, &fields.path("rate_limit")));
         let limit = limit.map(|limit| Limit { shadow_mode, quota_mode, metadata, ..limit });
@@ -316,9 +344,11 @@ impl Parser<'_> {
             let other = self.fields(node, &path, &["name"])?;
             replaces.push(self.required(&other, "name", "the name of another rule"));
         }
+
         let name = self.string(&fields, "name")?;
         let hits = self.hits(&fields);
-        let (at, field) = (fields.get("unit").map_or(fields.at, |unit| unit.referenced), fields.path("unit"));
+        let at = fields.get("unit").map_or(fields.at, |unit| unit.referenced);
+        let field = fields.path("unit");
         let rate = if self.flag(&fields, "unlimited") {
             if Period::number_of(&self.string(&fields, "unit")?).is_some_and(|number| number != 0) {
                 self.problem(at, &field, "has no meaning beside unlimited. Remove one of them");
@@ -329,6 +359,7 @@ impl Parser<'_> {
             let per = Period::of_rule(Period::number_of(&unit).unwrap_or(0));
             Some(Rate { per: per.map_err(|why| self.problem(at, &field, why)).ok()?, hits: hits? })
         };
+
         Some(Limit { rate, name, replaces, ..Limit::default() })
     }
 
@@ -339,6 +370,7 @@ impl Parser<'_> {
             Tree::Text(text) => text.trim().replace('_', "").parse().ok(),
             _ => None,
         };
+
         if hits.is_none() {
             let message = format!("must be a whole number between 0 and {}", u32::MAX);
             self.problem(node.referenced, &fields.path("requests_per_unit"), message);

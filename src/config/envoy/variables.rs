@@ -27,7 +27,11 @@ impl Check<'_> {
             let set = group.names.iter().filter_map(|name| Some((*name, ratelimit::value(env, name)?)));
             match group.support {
                 Support::Honoured | Support::StoreOnly => {}
-                Support::Refused { message } => set.for_each(|(name, _)| self.reject_variable(name, message)),
+                Support::Refused { message } => {
+                    for (name, _) in set {
+                        self.reject_variable(name, message);
+                    }
+                }
                 Support::Unsupported { consequence, is_irrelevant } => {
                     let enabled = set.filter(|(_, text)| ratelimit::boolean(text) != Some(false));
                     let names: Vec<&str> = enabled.map(|(name, _)| name).collect();
@@ -39,6 +43,7 @@ impl Check<'_> {
                 }
             }
         }
+
         // The command applies these two before the configuration is read.
         let level = self.tuning("LOG_LEVEL", "trace, debug, info, warn, error, fatal or panic", ratelimit::log_filter);
         let format = self.tuning("LOG_FORMAT", "text or json", ratelimit::is_json_log);
@@ -85,6 +90,7 @@ impl Check<'_> {
             self.reject_variable(HEADERS, "is not a list of headers. Write it like name1:value1,name2:value2");
             HeaderMap::new()
         });
+
         let default = XdsClient::default();
         let size = self.tuning("XDS_CLIENT_MAX_MSG_SIZE_IN_BYTES", "a number of bytes", |text| text.parse().ok());
         let max_message = size.filter(|size| *size != 0).unwrap_or(default.max_message);
@@ -98,6 +104,7 @@ impl Check<'_> {
             let warning = format!("environment: {NAME} has an entry without `=`, which is ignored. Write key=value.");
             self.warnings.push(warning);
         }
+
         entries(&text)
             .filter_map(|entry| entry.split_once('='))
             .map(|(key, value)| (key.into(), value.into()))
@@ -107,11 +114,13 @@ impl Check<'_> {
     fn backoff(&mut self, default: Backoff) -> Backoff {
         let initial = self.interval("XDS_CLIENT_BACKOFF_INITIAL_INTERVAL").unwrap_or(default.initial);
         let max = self.interval("XDS_CLIENT_BACKOFF_MAX_INTERVAL").unwrap_or(default.max.max(initial));
+
         // Despite its name, envoyproxy/ratelimit uses this as the multiplier, and never goes below the initial
         // interval.
         let number = |text: &str| text.parse::<f64>().ok().filter(|number| number.is_finite());
         let factor = self.tuning("XDS_CLIENT_BACKOFF_RANDOM_FACTOR", "a number", number);
         let factor = factor.filter(|factor| *factor > 0.0).map_or(default.factor, |factor| factor.max(1.0));
+
         let jitter = self.tuning("XDS_CLIENT_BACKOFF_JITTER", "true or false", ratelimit::boolean);
         Backoff { initial: initial.min(max), max, factor, jitter: jitter.unwrap_or(default.jitter) }
     }
@@ -152,7 +161,8 @@ fn headers(list: &str) -> Option<HeaderMap> {
     let mut headers = HeaderMap::new();
     for entry in entries(list) {
         let (name, value) = entry.split_once(':')?;
-        let (name, value) = (HeaderName::try_from(name.trim()).ok()?, value.trim());
+        let name = HeaderName::try_from(name.trim()).ok()?;
+        let value = value.trim();
         let value = if name.as_str().ends_with("-bin") { STANDARD_NO_PAD.encode(value) } else { value.to_owned() };
         let mut value = HeaderValue::try_from(value).ok()?;
         value.set_sensitive(true);

@@ -32,6 +32,7 @@ pub(super) fn is_version(text: &str) -> bool {
 pub(super) fn before<'a>(base: &'a str, segment: &str) -> &'a str {
     let host = base.find("://").map_or(0, |end| end + 3);
     let path = base[host..].find('/').map_or(base.len(), |end| host + end);
+
     let mut found = base[path..].match_indices(segment);
     let found = found.find(|(at, _)| matches!(base.as_bytes().get(path + at + segment.len()), None | Some(b'/')));
     found.map_or(base, |(at, _)| &base[..path + at])
@@ -42,15 +43,15 @@ pub(super) fn address(base: &str, model: &str, version: Option<&str>) -> Address
     let model = SERIES.iter().find_map(|series| model.strip_prefix(series)).unwrap_or(model);
     let base = base.split('?').next().unwrap_or(base).trim_end_matches('/');
     let default_version = if is_v1(base) { "v1" } else { DEFAULT_VERSION };
-    let version = match model.contains('*') && RESOURCES.iter().any(|host| base.contains(host)) {
-        // Wildcard models can only be named in the request body, which needs the v1 API.
-        true => "v1",
-        false => version.unwrap_or(default_version),
-    };
+    // Wildcard models can only be named in the request body, which needs the v1 API.
+    let needs_v1 = model.contains('*') && RESOURCES.iter().any(|host| base.contains(host));
+    let version = if needs_v1 { "v1" } else { version.unwrap_or(default_version) };
+
     let resource = before(base, "/openai");
     let is_dated = version.starts_with("20");
     let responses = azure_responses(resource, version);
     let whole = base.split_once("/openai/deployments/").and_then(|(_, rest)| rest.split('/').next());
+
     let base = if !is_dated || is_v1(base) {
         format!("{resource}/openai/v1")
     } else if base.contains("//gateway.ai.cloudflare.com/") {
@@ -99,6 +100,7 @@ pub(super) fn catalogue(base: &str, model: &str, version: Option<&str>) -> Addre
     let base = provider::without_endpoint(base);
     let resource = ["/models", "/openai", "/anthropic"].iter().fold(base, |base, end| before(base, end));
     let own = |base: String, responses: String| Address { model: model.to_owned(), base, responses };
+
     if model.to_ascii_lowercase().contains("claude") {
         let base = format!("{}/anthropic/v1", resource.strip_suffix("/v1").unwrap_or(resource));
         return own(base.clone(), base);
@@ -111,10 +113,10 @@ pub(super) fn catalogue(base: &str, model: &str, version: Option<&str>) -> Addre
         let version = version.map_or_else(String::new, |version| format!("?api-version={version}"));
         return own(format!("{resource}/models{version}"), format!("{resource}/openai/v1"));
     }
-    match RESOURCES.iter().any(|host| resource.ends_with(host)) {
-        true => address(base, model, version.or(Some("v1"))),
-        false => own(base.to_owned(), base.to_owned()),
+    if RESOURCES.iter().any(|host| resource.ends_with(host)) {
+        return address(base, model, version.or(Some("v1")));
     }
+    own(base.to_owned(), base.to_owned())
 }
 
 #[cfg(test)]

@@ -25,17 +25,19 @@ pub(super) fn model(written: &str) -> (&str, Option<&str>) {
 pub(super) fn path(model: &str) -> Option<&'static str> {
     // The vendor may follow a geographic prefix such as `eu`. These APIs do not accept ARNs.
     let mut vendors = model.split('.').take(if model.starts_with("arn:") { 0 } else { 2 });
-    vendors.find_map(|vendor| APIS.into_iter().find(|(known, _)| *known == vendor)).map(|(_, path)| path)
+    let (_, path) = vendors.find_map(|vendor| APIS.into_iter().find(|(known, _)| *known == vendor))?;
+    Some(path)
 }
 
 /// Returns why a model cannot be served if it is an agent, or generates something other than text.
 pub(super) fn check_converse(model: &str) -> Result<(), String> {
     const OTHERS: [&str; 9] =
         ["agent/", "agentcore/", "embed", "rerank", "stability.", "-image", "-canvas", "-reel", "-sonic"];
-    match OTHERS.iter().any(|other| model.contains(other)) {
-        true => Err(format!("Bedrock does not serve `{model}` through Converse, so quotum cannot meter it")),
-        false => Ok(()),
+
+    if OTHERS.iter().any(|other| model.contains(other)) {
+        return Err(format!("Bedrock does not serve `{model}` through Converse, so quotum cannot meter it"));
     }
+    Ok(())
 }
 
 /// Appends an API path to a configured endpoint, replacing the one that it may already end with.

@@ -42,7 +42,10 @@ pub(in crate::config) struct Money {
 impl Read {
     /// Removes all budgets, with a warning, because there is no prices file. `name` is the configuration file's.
     pub(in crate::config) fn disable_budgets(&mut self, name: &str) {
-        self.deployments.iter_mut().for_each(|deployment| deployment.dollars.budgets.clear());
+        for deployment in &mut self.deployments {
+            deployment.dollars.budgets.clear();
+        }
+
         if !self.money.budget_fields.is_empty() {
             self.warnings.push(format!(
                 "{name}: budgets that are not enforced, because there is no prices_file: {}. Set QUOTUM_PRICES_FILE \
@@ -63,29 +66,36 @@ fn window(text: &str, zone: Zone) -> Option<(Duration, WindowKind)> {
     let text = text.trim().to_ascii_lowercase();
     let words = [("hourly", "1h"), ("daily", "1d"), ("weekly", "7d"), ("monthly", "30d")];
     let text = words.iter().find(|(word, _)| *word == text).map_or(&*text, |(_, meaning)| meaning);
+
     let (count, unit) = text.split_at(text.find(|char: char| !char.is_ascii_digit())?);
     let units = [("s", 1), ("m", 60), ("h", 3_600), ("d", DAY), ("w", 7 * DAY), ("mo", 30 * DAY)];
-    let (count, (_, length)) = (count.parse::<u64>().ok()?, units.into_iter().find(|(name, _)| *name == unit)?);
+    let count: u64 = count.parse().ok()?;
+    let (_, length) = units.into_iter().find(|(name, _)| *name == unit)?;
     let seconds = count.checked_mul(length)?;
-    let kind = match seconds {
-        DAY => WindowKind::Day { zone },
-        _ if seconds == 7 * DAY => WindowKind::Week { zone },
-        _ if seconds == 30 * DAY => WindowKind::Month { zone },
-        _ if (count, unit) == (12, "mo") => WindowKind::Year { zone },
-        _ => return Some((Duration::from_secs(seconds), WindowKind::Fixed)),
+
+    let kind = if seconds == DAY {
+        WindowKind::Day { zone }
+    } else if seconds == 7 * DAY {
+        WindowKind::Week { zone }
+    } else if seconds == 30 * DAY {
+        WindowKind::Month { zone }
+    } else if count == 12 && unit == "mo" {
+        WindowKind::Year { zone }
+    } else {
+        return Some((Duration::from_secs(seconds), WindowKind::Fixed));
     };
     Some((kind.nominal_length()?.duration(), kind))
 }
 
 impl<'a> Reader<'a> {
-    /// Returns an entry's budget and prices. `names` are the names to look up in the prices file.
-    pub(super) fn dollars(&mut self, entry: &Entry<'a>, id: &str, names: [Option<&String>; 2]) -> Dollars {
+    /// Returns an entry's budget and prices. `base_model` and `model` are the names to look up in the prices file.
+    pub(super) fn dollars(&mut self, entry: &Entry<'a>, id: &str, base_model: Option<&str>, model: &str) -> Dollars {
         let mut price = Price::default();
         let params = entry.sections().into_iter().flat_map(Map::entries).map(|(name, _)| name);
         let params = params.filter_map(|name| Some(("litellm_params", name, entry.param(name)?)));
         let described = entry.model_info.entries().map(|(name, value)| ("model_info", name, value));
         // A later value replaces an earlier one, so `litellm_params` takes precedence.
-        for (section, name, value) in described.chain(params).filter(|(.., it)| !it.value.is_bool_or_null()) {
+        for (section, name, value) in described.chain(params).filter(|(.., value)| !value.value.is_bool_or_null()) {
             let Some((part, above, tier)) = price_field(name) else { continue };
             let field = entry.field(&format!(".{section}.{name}"));
             let Some(text) = self.money_setting(value, &field) else { continue };
@@ -94,16 +104,19 @@ impl<'a> Reader<'a> {
                 None => self.unusable(&field, "it is not a price in dollars per token"),
             }
         }
+
         let field = entry.field(".litellm_params.input_cost_per_token");
         self.read.money.price_fields.insert(id.to_owned(), (self.place(entry.params.at), field));
+
         let budget =
             self.budget(id, BUDGET_FIELDS.map(|name| (name, entry.param(name))), &entry.field(".litellm_params"));
+        let names = base_model.into_iter().chain([model]).filter(|name| !name.contains('*'));
         Dollars {
             budgets: Vec::from_iter(budget),
             own: (!price.is_empty()).then(|| Arc::new(price)),
             inherits: true,
-            has_base_model: names[0].is_some_and(|name| !name.contains('*')),
-            names: names.into_iter().flatten().filter(|name| !name.contains('*')).cloned().collect(),
+            has_base_model: base_model.is_some_and(|name| !name.contains('*')),
+            names: names.map(str::to_owned).collect(),
             ..Dollars::default()
         }
     }
@@ -116,6 +129,7 @@ impl<'a> Reader<'a> {
         if providers.is_some_and(|written| !matches!(written.value, Tree::Map(_))) {
             self.unusable("router_settings.provider_budget_config", "it is not a mapping of providers");
         }
+
         for (provider, written) in providers.into_iter().flat_map(|written| Map::of(written).entries()) {
             let field = format!("router_settings.provider_budget_config.{provider}");
             let fields = [["budget_limit", "max_budget"], ["time_period", "budget_duration"]];
@@ -129,13 +143,17 @@ impl<'a> Reader<'a> {
                 shared.push((Some(provider), budget));
             }
         }
+
         let fields = BUDGET_FIELDS.map(|name| (name, file.map("litellm_settings").get(name)));
         shared.extend(self.budget(WHOLE_PROXY, fields, "litellm_settings").map(|budget| (None, budget)));
+
         for Deployment { access, dollars, .. } in &mut self.read.deployments {
             let applying = shared.iter().filter(|(of, _)| of.is_none() || *of == access.provider.as_deref());
             dollars.budgets.extend(applying.map(|(_, budget)| budget.clone()));
         }
-        let (written, field) = (file.map("quotum").get("prices_file"), "quotum.prices_file");
+
+        let field = "quotum.prices_file";
+        let written = file.map("quotum").get("prices_file");
         if let (Some(written), Some(text)) = (written, self.text(written, field)) {
             self.read.money.prices_file =
                 Some(Setting { text, place: self.place(written.referenced), field: field.into() });
@@ -144,14 +162,20 @@ impl<'a> Reader<'a> {
 
     /// Reads a budget from its amount and its duration, each with its name. `section` is the path of their parent.
     fn budget(&mut self, id: &str, fields: [(&str, Option<&Spanned<Tree>>); 2], section: &str) -> Option<SharedBudget> {
-        let [amount_field, duration_field] = fields.map(|(name, _)| format!("{section}.{name}"));
         let [(amount_name, amount), (duration_name, duration)] = fields;
+        let amount_field = format!("{section}.{amount_name}");
+        let duration_field = format!("{section}.{duration_name}");
+
         let Some(amount) = amount else {
-            duration.inspect(|_| self.unusable(&duration_field, &format!("it needs {amount_name}")));
+            if duration.is_some() {
+                self.unusable(&duration_field, &format!("it needs {amount_name}"));
+            }
             return None;
         };
+
         let amount = self.money_setting(amount, &amount_field)?;
-        let problem = match (amount.replace('_', "").trim().parse().ok().and_then(Usd::from_dollars), duration) {
+        let amount = amount.replace('_', "").trim().parse().ok().and_then(Usd::from_dollars);
+        let problem = match (amount, duration) {
             (None, _) => "it is not an amount of dollars".to_owned(),
             (Some(Usd::ZERO), _) => "as in LiteLLM, 0 means no budget".to_owned(),
             (Some(_), None) => format!("it needs {duration_name}"),
@@ -169,6 +193,7 @@ impl<'a> Reader<'a> {
                 }
             }
         };
+
         self.unusable(&amount_field, &problem);
         None
     }
@@ -177,6 +202,7 @@ impl<'a> Reader<'a> {
     fn time_zone(&mut self) -> Zone {
         const FIELD: &str = "litellm_settings.timezone";
         self.read.money.reads_time_zone = true;
+
         let written = self.file.map("litellm_settings").get("timezone");
         let Some(name) = written.and_then(|written| self.money_setting(written, FIELD)) else { return Zone::UTC };
         zone::parse(&name).unwrap_or_else(|_| {
@@ -189,6 +215,7 @@ impl<'a> Reader<'a> {
     fn money_setting(&mut self, written: &Spanned<Tree>, field: &str) -> Option<String> {
         let text = text_of(&written.value).unwrap_or_default();
         let Some(variable) = text.strip_prefix("os.environ/") else { return Some(text) };
+
         let found = (self.env)(variable);
         if found.is_none() && self.is_offline {
             self.read.unchecked.push(format!("{field} ({text})"));

@@ -77,10 +77,12 @@ struct ProviderEndpoint {
 impl<'a> Entry<'a> {
     /// Returns the value that LiteLLM would use for a parameter.
     pub(super) fn param(&self, name: &str) -> Option<&'a Spanned<Tree>> {
-        let sections = match DEFAULTS_FIRST.contains(&name) {
-            true => [self.defaults, self.params, self.credential],
-            false => [self.params, self.credential, self.defaults],
+        let sections = if DEFAULTS_FIRST.contains(&name) {
+            [self.defaults, self.params, self.credential]
+        } else {
+            [self.params, self.credential, self.defaults]
         };
+
         // An empty string counts as unset.
         let mut values = sections.into_iter().filter_map(|section| section.get(name));
         values.find(|value| text_of(&value.value).as_deref() != Some(""))
@@ -108,27 +110,30 @@ impl<'a> Reader<'a> {
             }
             return Ok(vec![self.resolve_upstream(entry, named)?]);
         }
-        let meant = self.wildcard_providers(entry, named)?;
-        let mut ways = Vec::new();
-        for provider in meant.iter().copied().map(Some).chain(meant.is_empty().then_some(None)) {
+
+        let providers = self.wildcard_providers(entry, named)?;
+        let mut upstreams = Vec::new();
+        // Without a list of providers, the entry is resolved once, as it is written.
+        for provider in providers.iter().copied().map(Some).chain(providers.is_empty().then_some(None)) {
             let full = provider.map(|provider| format!("{provider}/{named}"));
-            let mut way = self.resolve_upstream(entry, full.as_deref().unwrap_or(named))?;
-            if way.base.to_string().contains('*') {
+            let mut resolved = self.resolve_upstream(entry, full.as_deref().unwrap_or(named))?;
+            if resolved.base.to_string().contains('*') {
                 return Err(Some(
                     "its URL contains the model name, so it cannot use a wildcard. Write one entry for each model"
                         .into(),
                 ));
             }
-            let upstream = if provider.is_some() { named } else { &way.upstream_model };
-            way.access.wildcard = Wildcard::new(model, upstream, provider);
-            if way.access.wildcard.is_none() {
+
+            let upstream = if provider.is_some() { named } else { &resolved.upstream_model };
+            resolved.access.wildcard = Wildcard::new(model, upstream, provider);
+            if resolved.access.wildcard.is_none() {
                 return Err(Some(format!(
                     "`{model}` has more wildcards than its model `{named}`. Use the same number in both"
                 )));
             }
-            ways.push(way);
+            upstreams.push(resolved);
         }
-        Ok(ways)
+        Ok(upstreams)
     }
 
     /// Resolves an entry's upstream. `Err(Some(reason))` skips the entry, and `Err(None)` means that an error was
@@ -137,9 +142,11 @@ impl<'a> Reader<'a> {
         if let Some(why) = self.unsupported_routing(entry) {
             return Err(Some(why));
         }
+
         let aliased =
             self.file.map("litellm_settings").map("model_alias_map").get(named).and_then(|to| text_of(&to.value));
         let named = aliased.as_deref().unwrap_or(named);
+
         // If both are set, LiteLLM uses `base_url`.
         let written = entry.param("base_url").or_else(|| entry.param("api_base"));
         let written = self.text(written, &entry.field(".litellm_params.api_base")).map(|base| base.trim().to_owned());
@@ -147,9 +154,10 @@ impl<'a> Reader<'a> {
         if let Some(message) = written.as_deref().and_then(placeholder) {
             return Err(Some(format!("its api_base {message}")));
         }
-        let custom = self.text(entry.param("custom_llm_provider"), &entry.field(".litellm_params.custom_llm_provider"));
+
+        let custom = self.param_text(entry, "custom_llm_provider");
         // Older files select Azure with `deployment_id` or `azure: true`.
-        let deployment = self.text(entry.param("deployment_id"), &entry.field(".litellm_params.deployment_id"));
+        let deployment = self.param_text(entry, "deployment_id");
         let is_azure = entry.params.any("azure").is_some_and(|flag| matches!(flag.value, Tree::Flag(true)));
         let custom = if is_azure || deployment.is_some() { Some("azure".to_owned()) } else { custom };
         let selected = provider::provider_of(custom.as_deref(), named, written.as_deref());
@@ -163,6 +171,7 @@ impl<'a> Reader<'a> {
         let model = deployment.unwrap_or(model);
         let is_endpoint = written.as_deref().is_some_and(|base| azure::is_endpoint(base, &model));
         let provider = if provider == "azure" && is_endpoint { "azure_ai".to_owned() } else { provider };
+
         let found = match provider.as_str() {
             "azure" | "azure_text" => self.azure(entry, &model, written)?,
             "azure_ai" => self.azure_ai(entry, &model, written)?,
@@ -170,30 +179,37 @@ impl<'a> Reader<'a> {
             "vertex_ai" | "vertex_ai_beta" => self.vertex(entry, &model, written)?,
             _ => self.listed_provider(&provider, &model, written)?,
         };
+
         let mut access = self.access(entry, &provider)?;
         let api_key = self.resolve_credentials(entry, &provider, &found, &mut access)?;
+
         let responses = found.responses.as_deref().map(|base| upstream_base(base.trim_end_matches('/')));
-        match (upstream_base(found.base.trim_end_matches('/')), responses.transpose()) {
-            (Ok(base), Ok(responses)) => {
-                access.responses = responses;
-                access.is_native_only = match &*provider {
-                    "bedrock" => !bedrock::API_PATHS.iter().any(|end| found.base.ends_with(end)),
-                    "gemini" => !found.base.ends_with("/openai"),
-                    _ => false,
-                };
-                access.provider = Some(provider);
-                if let Some(credentials) = found.aws {
-                    access.sign_with(credentials);
+        let (base, responses) = match (upstream_base(found.base.trim_end_matches('/')), responses.transpose()) {
+            (Ok(base), Ok(responses)) => (base, responses),
+            (Err(message), _) | (_, Err(message)) => {
+                // Azure URLs contain the model name, so a placeholder such as `<your-deployment>` makes them invalid.
+                if named.contains(['<', '>']) {
+                    return Err(Some(format!(
+                        "its model `{named}` is a placeholder. Use the name that the portal shows"
+                    )));
                 }
-                self.note_unused_identity(entry, &access);
-                Ok(ResolvedUpstream { base, upstream_model: found.model, api_key, access })
+                return Err(Some(format!("its api_base {message}")));
             }
-            // Azure URLs contain the model name, so a placeholder such as `<your-deployment>` makes them invalid.
-            _ if named.contains(['<', '>']) => {
-                Err(Some(format!("its model `{named}` is a placeholder. Use the name that the portal shows")))
-            }
-            (Err(message), _) | (_, Err(message)) => Err(Some(format!("its api_base {message}"))),
+        };
+
+        access.responses = responses;
+        access.is_native_only = match &*provider {
+            "bedrock" => !bedrock::API_PATHS.iter().any(|end| found.base.ends_with(end)),
+            "gemini" => !found.base.ends_with("/openai"),
+            _ => false,
+        };
+        access.provider = Some(provider);
+        if let Some(credentials) = found.aws {
+            access.sign_with(credentials);
         }
+
+        self.note_unused_identity(entry, &access);
+        Ok(ResolvedUpstream { base, upstream_model: found.model, api_key, access })
     }
 
     /// Returns the values of the `credential_list` item that an entry refers to, or an empty map.
@@ -216,6 +232,7 @@ impl<'a> Reader<'a> {
                  api_key in the entry"
             ));
         }
+
         let name = entry.sections().into_iter().flat_map(Map::entries).find_map(|(name, value)| match &value.value {
             Tree::Nothing | Tree::Flag(false) => None,
             _ => UNSUPPORTED_ROUTING.into_iter().chain(PROMPT_HOOKS).find(|known| *known == name),
@@ -224,14 +241,13 @@ impl<'a> Reader<'a> {
         let is_proxied = setting.is_some_and(|value| matches!(value.value, Tree::Flag(true)))
             || (self.env)("USE_LITELLM_PROXY").is_some_and(|flag| flag.eq_ignore_ascii_case("true"));
         let name = name.or(is_proxied.then_some("use_litellm_proxy"))?;
-        Some(match name {
-            "mock_response" => "it has a `mock_response`, which quotum does not support".to_owned(),
-            _ if PROMPT_HOOKS.contains(&name) => {
-                format!("LiteLLM modifies or checks its prompts with `{name}`, which quotum does not support")
-            }
-            _ => {
-                format!("`{name}` changes how its requests are routed or authenticated, and quotum does not support it")
-            }
+
+        Some(if name == "mock_response" {
+            "it has a `mock_response`, which quotum does not support".to_owned()
+        } else if PROMPT_HOOKS.contains(&name) {
+            format!("LiteLLM modifies or checks its prompts with `{name}`, which quotum does not support")
+        } else {
+            format!("`{name}` changes how its requests are routed or authenticated, and quotum does not support it")
         })
     }
 
@@ -252,6 +268,7 @@ impl<'a> Reader<'a> {
             return Err(format!("has no api_base. Set it to the base URL of its {} API", provider.name));
         };
         let Some(start) = base.find('$') else { return Ok(base.to_owned()) };
+
         let variable = base[start + 1..].split('/').next().unwrap_or_default();
         let value = self.variable(&[variable]).or_else(|| self.is_offline.then(|| variable.to_owned()));
         let value = value.ok_or_else(|| format!("has no api_base. Add one, or set {variable}"))?;
@@ -270,6 +287,7 @@ impl<'a> Reader<'a> {
                 "the provider {name} uses an API or authentication method that quotum does not support"
             )));
         };
+
         let base = written
             .or_else(|| if provider.uses_global_base { self.global_setting(&["api_base".into()]) } else { None });
         let base = base.or_else(|| self.variable(&provider.bases));
@@ -290,6 +308,7 @@ impl<'a> Reader<'a> {
             }
             None => self.default_url(&provider).map_err(Some)?,
         };
+
         if name == "huggingface" && model.matches('/').count() > 1 {
             return Err(Some(
                 "its model starts with the inference provider. Write huggingface/ORGANIZATION/MODEL:PROVIDER".into(),
@@ -302,6 +321,7 @@ impl<'a> Reader<'a> {
                  each model"
             )));
         }
+
         let model = model.strip_prefix("responses/").unwrap_or(model);
         let model = if model.starts_with(short) { model.to_owned() } else { format!("{}{model}", provider.model) };
         let provider::Provider { settings, keys: variables, .. } = provider;
@@ -320,18 +340,23 @@ impl<'a> Reader<'a> {
         let Some(base) = base else {
             return Err(Some("has no api_base. Set it to https://NAME.openai.azure.com".into()));
         };
-        let version = self.text(entry.param("api_version"), &entry.field(".litellm_params.api_version"));
+
+        let version = self.param_text(entry, "api_version");
         let version = version.or_else(|| self.global_setting(&["api_version".into()]));
         let version =
             version.or_else(|| if azure::is_v1(&base) { None } else { self.variable(&["AZURE_API_VERSION"]) });
-        if let Some(wrong) = version.as_deref().filter(|version| !self.is_offline && !azure::is_version(version)) {
+        if !self.is_offline
+            && let Some(wrong) = &version
+            && !azure::is_version(wrong)
+        {
             return Err(Some(format!(
                 "its api_version `{wrong}` is not an Azure API version. Write a date such as 2024-10-21, or v1"
             )));
         }
+
         let azure::Address { model, base, responses } = azure::address(&base, model, version.as_deref());
-        let (settings, variables) =
-            (vec!["api_key".into(), "azure_key".into()], vec!["AZURE_OPENAI_API_KEY", "AZURE_API_KEY"]);
+        let settings = vec!["api_key".into(), "azure_key".into()];
+        let variables = vec!["AZURE_OPENAI_API_KEY", "AZURE_API_KEY"];
         let responses = Some(responses);
         Ok(ProviderEndpoint { base, needs_key: true, responses, model, settings, variables, aws: None })
     }
@@ -354,12 +379,14 @@ impl<'a> Reader<'a> {
                     .into(),
             ));
         }
+
         if azure::is_deployment(&base, model) {
             let mut found = self.azure(entry, model, Some(base))?;
             found.variables.insert(0, "AZURE_AI_API_KEY");
             return Ok(found);
         }
-        let version = self.text(entry.param("api_version"), &entry.field(".litellm_params.api_version"));
+
+        let version = self.param_text(entry, "api_version");
         let azure::Address { model, base, responses } = azure::catalogue(&base, model, version.as_deref());
         let settings = Vec::new();
         let variables = vec!["AZURE_AI_API_KEY", "AZURE_OPENAI_API_KEY", "AZURE_API_KEY"];
@@ -374,24 +401,33 @@ impl<'a> Reader<'a> {
         model: &str,
         written: Option<String>,
     ) -> Result<ProviderEndpoint, Option<String>> {
-        let (model, before) = bedrock::model(model);
-        let model_id = self.text(entry.param("model_id"), &entry.field(".litellm_params.model_id"));
-        let path = bedrock::path(model).filter(|_| model_id.is_none());
-        let path = path.map_or_else(|| bedrock::check_converse(model).map(|()| ""), Ok).map_err(Some)?;
+        let (model, region_in_model) = bedrock::model(model);
+        let model_id = self.param_text(entry, "model_id");
+        let path = match bedrock::path(model) {
+            Some(path) if model_id.is_none() => path,
+            _ => {
+                bedrock::check_converse(model).map_err(Some)?;
+                ""
+            }
+        };
         let model = model_id.as_deref().unwrap_or(model);
-        let before = before.or_else(|| model.strip_prefix("arn:")?.split(':').nth(2));
-        let [region, endpoint] = ["aws_region_name", "aws_bedrock_runtime_endpoint"]
-            .map(|name| self.text(entry.param(name), &entry.field(&format!(".litellm_params.{name}"))));
-        let region = region.or_else(|| before.map(str::to_owned));
+
+        let region_in_model = region_in_model.or_else(|| model.strip_prefix("arn:")?.split(':').nth(2));
+        let region = self.param_text(entry, "aws_region_name");
+        let endpoint = self.param_text(entry, "aws_bedrock_runtime_endpoint");
+        let region = region.or_else(|| region_in_model.map(str::to_owned));
         let region = region.or_else(|| self.variable(&["AWS_REGION_NAME", "AWS_REGION", "AWS_DEFAULT_REGION"]));
         let region = region.unwrap_or_else(|| "us-west-2".into());
+
         let endpoint = endpoint.or_else(|| self.variable(&["AWS_BEDROCK_RUNTIME_ENDPOINT"])).or(written);
         let endpoint =
             endpoint.unwrap_or_else(|| format!("https://{}", aws::host("bedrock-runtime", &region, self.env)));
+
         let variables = vec!["AWS_BEARER_TOKEN_BEDROCK"];
         let has_key = entry.param("api_key").is_some() || self.token("bedrock").is_some();
         let has_key = has_key || self.variable(&variables).is_some();
         let aws = if has_key { None } else { self.aws_credentials(entry, region)? };
+
         Ok(ProviderEndpoint {
             base: bedrock::base(&endpoint, path),
             needs_key: false,
@@ -410,22 +446,34 @@ impl<'a> Reader<'a> {
         model: &str,
         written: Option<String>,
     ) -> Result<ProviderEndpoint, Option<String>> {
-        let (model, path) = match model {
-            _ if model.starts_with("gemini-") && !model.contains("embedding") => {
-                (format!("google/{model}"), "/endpoints/openapi")
-            }
-            _ if model.ends_with("-maas") && model.contains('/') => (model.to_owned(), "/endpoints/openapi"),
-            _ if model.starts_with("claude-") => (model.to_owned(), CLAUDE_ON_VERTEX),
-            _ => return Err(Some(format!("Vertex serves `{model}` through an API that quotum does not support"))),
+        let (model, path) = if model.starts_with("gemini-") && !model.contains("embedding") {
+            (format!("google/{model}"), "/endpoints/openapi")
+        } else if model.ends_with("-maas") && model.contains('/') {
+            (model.to_owned(), "/endpoints/openapi")
+        } else if model.starts_with("claude-") {
+            (model.to_owned(), CLAUDE_ON_VERTEX)
+        } else {
+            return Err(Some(format!("Vertex serves `{model}` through an API that quotum does not support")));
         };
+
         let settings = self.file.map("litellm_settings");
-        let [project, location] = ["project", "location"].map(|name| {
+        let mut setting = |name: &str| {
             let names = [format!("vertex_{name}"), format!("vertex_ai_{name}")];
             let own = names.iter().find_map(|name| entry.param(name)).or_else(|| settings.get(&names[0]));
             self.text(own, &entry.field(&format!(".litellm_params.{}", names[0])))
-        });
-        let settings = Vec::new();
-        let variables = Vec::new();
+        };
+        let project = setting("project");
+        let location = setting("location");
+
+        let endpoint = |base, model| ProviderEndpoint {
+            base,
+            needs_key: false,
+            responses: None,
+            model,
+            settings: Vec::new(),
+            variables: Vec::new(),
+            aws: None,
+        };
         if let Some(base) = written {
             // Accept a full model URL, which users write for locations that LiteLLM does not know.
             if let Some((place, asked)) = base.split_once("/publishers/")
@@ -437,17 +485,9 @@ impl<'a> Reader<'a> {
                     "anthropic" => (asked.to_owned(), CLAUDE_ON_VERTEX),
                     publisher => (format!("{publisher}/{asked}"), "/endpoints/openapi"),
                 };
-                let base = format!("{place}{path}");
-                return Ok(ProviderEndpoint {
-                    base,
-                    needs_key: false,
-                    responses: None,
-                    model,
-                    settings,
-                    variables,
-                    aws: None,
-                });
+                return Ok(endpoint(format!("{place}{path}"), model));
             }
+
             let why = match (base.contains("//generativelanguage.googleapis.com"), &location) {
                 (true, _) => "its api_base belongs to AI Studio. Prefix the model with gemini/ and remove api_base",
                 (false, None) => "its api_base points to Google's native API. Remove it and set vertex_location",
@@ -455,17 +495,19 @@ impl<'a> Reader<'a> {
             };
             return Err(Some(why.into()));
         }
+
         let project = project.or_else(|| self.variable(&["VERTEXAI_PROJECT"]));
         let Some(project) = project else { return Err(Some("has no vertex_project".into())) };
         let location = location.or_else(|| self.variable(&["VERTEXAI_LOCATION", "VERTEX_LOCATION"]));
         let location = location.unwrap_or_else(|| "us-central1".into());
+
         let host = match location.as_str() {
             "global" => "aiplatform.googleapis.com".to_owned(),
             area if !area.contains('-') => format!("aiplatform.{area}.rep.googleapis.com"),
             region => format!("{region}-aiplatform.googleapis.com"),
         };
         let base = format!("https://{host}/v1/projects/{project}/locations/{location}{path}");
-        Ok(ProviderEndpoint { base, needs_key: false, responses: None, model, settings, variables, aws: None })
+        Ok(endpoint(base, model))
     }
 
     /// Returns the entry's API key, if any. If it uses a token source instead, stores that in `access`.
@@ -481,9 +523,11 @@ impl<'a> Reader<'a> {
         if written.is_none()
             && let Some(source) = self.token(provider).or_else(|| self.google(entry, provider))
         {
-            (access.token, access.is_token) = (Some(source), true);
+            access.token = Some(source);
+            access.is_token = true;
             return Ok(None);
         }
+
         let mut key = self.text(written, &field);
         // An entry with its own Entra ID settings must not inherit a shared API key.
         let signs_in = provider.starts_with("azure") && ENTRA.iter().any(|name| entry.param(name).is_some());
@@ -491,8 +535,9 @@ impl<'a> Reader<'a> {
             let settings = self.global_setting(&found.settings);
             key = settings.or_else(|| self.variable(&found.variables));
         }
+
         if key.is_none() && provider.starts_with("azure") {
-            key = self.text(entry.param("azure_ad_token"), &entry.field(".litellm_params.azure_ad_token"));
+            key = self.param_text(entry, "azure_ad_token");
             key = key.or_else(|| self.variable(&["AZURE_AD_TOKEN"]));
             if key.as_ref().is_none_or(|token| token.starts_with("oidc/")) {
                 access.token = self.azure_identity(entry, key.take().as_deref())?;
@@ -506,10 +551,14 @@ impl<'a> Reader<'a> {
             }
             access.is_token = key.is_some();
         }
+
         let Some(key) = key.map(|key| key.trim().to_owned()) else {
             // The entry's custom headers may contain the key.
             let needs_one = found.needs_key && found.base.starts_with("https://") && access.headers.is_empty();
-            return match found.variables.first().filter(|_| needs_one && !self.is_offline) {
+            if !needs_one || self.is_offline {
+                return Ok(None);
+            }
+            return match found.variables.first() {
                 Some(variable) if provider.starts_with("azure") => {
                     Err(Some(format!("has no key. Add api_key, or set {variable}. {}", identity::AZURE_ADVICE)))
                 }
@@ -517,6 +566,7 @@ impl<'a> Reader<'a> {
                 None => Ok(None),
             };
         };
+
         // Bedrock expects its API key as a bearer token, for either API.
         access.is_token |= provider == "bedrock";
         if key.is_empty() || HeaderValue::from_str(&key).is_err() {
@@ -538,6 +588,7 @@ impl<'a> Reader<'a> {
             let organization = organization.or_else(|| self.variable(&["OPENAI_ORGANIZATION", "OPENAI_ORG_ID"]));
             headers.extend(organization.map(|value| ("openai-organization".to_owned(), value)));
         }
+
         let own = entry.param("headers").or_else(|| settings.get("headers"));
         for (name, section) in [("headers", own), ("extra_headers", entry.param("extra_headers"))] {
             for (header, value) in section.map(Map::of).into_iter().flat_map(Map::entries) {
@@ -545,6 +596,7 @@ impl<'a> Reader<'a> {
                 headers.extend(text.map(|text| (header.to_owned(), text)));
             }
         }
+
         let mut access = Access::default();
         for (name, value) in headers {
             // Skip an authorization scheme such as `Bearer`.
@@ -557,11 +609,13 @@ impl<'a> Reader<'a> {
             value.set_sensitive(true);
             access.headers.push((header, value));
         }
+
         let bodies = entry.sections().map(|section| section.map("extra_body"));
         if provider.starts_with("ollama") && bodies.iter().any(|body| body.any("options").is_some()) {
             let why = "only Ollama's native API accepts them; set them in the model";
             self.ignored.insert(format!("litellm_params.extra_body.options ({why})"));
         }
+
         let own = entry.sections().into_iter().flat_map(Map::entries).filter(|(name, _)| is_parameter(name));
         for (name, value) in bodies.into_iter().flat_map(Map::entries).chain(own) {
             if !matches!(value.value, Tree::Nothing) && access.parameters.iter().all(|(known, _)| known != name) {
@@ -575,6 +629,7 @@ impl<'a> Reader<'a> {
                 access.parameters.push((name.to_owned(), json.to_string()));
             }
         }
+
         Ok(access)
     }
 }

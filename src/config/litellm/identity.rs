@@ -36,6 +36,7 @@ impl<'a> Reader<'a> {
             // Offline, the variables that select an identity are not known.
             _ => self.is_offline && entry.param("api_key").is_none(),
         };
+
         let names = entry.params.entries().chain(entry.defaults.entries()).map(|(name, _)| name);
         let unused: Vec<&str> = names.filter(|name| is_param(name) && !is_used(name)).collect();
         self.ignored.extend(unused.into_iter().map(|name| describe_ignored("litellm_params", name)));
@@ -45,6 +46,7 @@ impl<'a> Reader<'a> {
     fn identity_param(&mut self, entry: &Entry<'a>, name: &str, fallback: &str) -> Result<Option<String>, String> {
         let Some(written) = entry.param(name) else { return Ok(variable(self.env, &[fallback])) };
         let text = text_of(&written.value).ok_or_else(|| format!("its {name} is not a string"))?;
+
         let Some(named) = text.strip_prefix("os.environ/") else { return Ok(Some(text.trim().to_owned())) };
         match variable(self.env, &[named]) {
             None if self.is_offline => {
@@ -62,11 +64,12 @@ impl<'a> Reader<'a> {
         entry: &Entry<'a>,
         region: String,
     ) -> Result<Option<aws::Credentials>, String> {
-        let [access_key_id, secret_access_key, session_token] =
-            ["aws_access_key_id", "aws_secret_access_key", "aws_session_token"]
-                .map(|name| self.text(entry.param(name), &entry.field(&format!(".litellm_params.{name}"))));
+        let access_key_id = self.param_text(entry, "aws_access_key_id");
+        let secret_access_key = self.param_text(entry, "aws_secret_access_key");
+        let session_token = self.param_text(entry, "aws_session_token");
         let mut settings =
             aws::Settings { access_key_id, secret_access_key, session_token, region, ..aws::Settings::default() };
+
         settings.role_arn = self.identity_param(entry, "aws_role_name", "AWS_ROLE_NAME")?;
         if settings.role_arn.as_ref().is_some_and(|arn| !arn.starts_with("arn:")) {
             return Err(
@@ -75,6 +78,7 @@ impl<'a> Reader<'a> {
                     .into(),
             );
         }
+
         let has_role = settings.role_arn.is_some() || entry.param("aws_role_name").is_some();
         if !has_role && self.identity_param(entry, "aws_profile_name", "AWS_PROFILE_NAME")?.is_some() {
             return Err(
@@ -83,6 +87,7 @@ impl<'a> Reader<'a> {
                     .into(),
             );
         }
+
         let token = self.identity_param(entry, "aws_web_identity_token", "AWS_WEB_IDENTITY_TOKEN")?;
         // Plain access keys need no STS, so a mistake in its settings must not exclude the entry.
         if !has_role
@@ -91,6 +96,7 @@ impl<'a> Reader<'a> {
         {
             return Ok(Some(keys));
         }
+
         settings.session_name = self.identity_param(entry, "aws_session_name", "AWS_SESSION_NAME")?;
         settings.external_id = self.identity_param(entry, "aws_external_id", "AWS_EXTERNAL_ID")?;
         settings.sts_endpoint = self.identity_param(entry, "aws_sts_endpoint", "AWS_STS_ENDPOINT")?;
@@ -107,6 +113,7 @@ impl<'a> Reader<'a> {
                 );
             }
         }
+
         match aws::resolve(&settings, self.env)? {
             None if !self.is_offline => {
                 Err("has no key. Add aws_access_key_id and aws_secret_access_key (or set AWS_ACCESS_KEY_ID and \
@@ -131,7 +138,10 @@ impl<'a> Reader<'a> {
         };
         let secret = self.identity_param(entry, "client_secret", "AZURE_CLIENT_SECRET")?;
         let has_client = settings.tenant_id.is_some() && settings.client_id.is_some();
-        let proof = match (oidc, secret.filter(|_| has_client || entry.param("client_secret").is_some())) {
+        let uses_secret = has_client || entry.param("client_secret").is_some();
+        let secret = if uses_secret { secret } else { None };
+
+        let proof = match (oidc, secret) {
             (Some(oidc), _) => self.oidc_token(oidc, "azure_ad_token")?.map(AzureProof::FederatedToken),
             (None, Some(secret)) => Some(AzureProof::ClientSecret(Secret::new(secret))),
             (None, None) if entry.param("azure_username").is_some() => {
@@ -143,6 +153,7 @@ impl<'a> Reader<'a> {
             }
             (None, None) => self.azure_workload_token()?.map(AzureProof::FederatedToken),
         };
+
         match proof.map(|proof| azure::resolve(settings, proof, self.env)) {
             Some(Err(_)) if self.is_offline => Ok(None),
             identity => Ok(identity.transpose()?.map(TokenSource::Azure)),
@@ -155,6 +166,7 @@ impl<'a> Reader<'a> {
         if !is_enabled.is_some_and(|flag| matches!(flag.value, Tree::Flag(true))) {
             return Ok(None);
         }
+
         let token = azure::federated_token(self.env);
         let kind = variable(self.env, &["AZURE_CREDENTIAL"]);
         if token.is_some() && kind.is_some_and(|kind| !WORKLOAD_CREDENTIALS.contains(&kind.as_str())) {
@@ -172,6 +184,7 @@ impl<'a> Reader<'a> {
             value => Ok(value),
         };
         let file = |path: String| SecretSource::File(path.into());
+
         match reference.strip_prefix("oidc/").and_then(|rest| rest.split_once('/')) {
             Some(("file", path)) => Ok(Some(file(path.to_owned()))),
             Some(("env_path", name)) => Ok(value(name)?.map(file)),
@@ -189,12 +202,14 @@ impl<'a> Reader<'a> {
         if !provider.starts_with("vertex_ai") {
             return None;
         }
+
         let settings = self.file.map("litellm_settings");
         let written = GOOGLE.iter().find_map(|name| entry.param(name)).or_else(|| settings.get(GOOGLE[0]));
         let written = match written.map(|written| &written.value) {
             Some(json @ Tree::Map(_)) => Some(json_of(json).to_string()),
             _ => self.text(written, &entry.field(".litellm_params.vertex_credentials")),
         };
+
         let credentials =
             written.or_else(|| self.variable(&["VERTEXAI_CREDENTIALS", "GOOGLE_APPLICATION_CREDENTIALS"]));
         Some(TokenSource::Google(credentials.map(Secret::new)))

@@ -46,12 +46,14 @@ impl<'a> Reader<'a> {
                 self.ignored.insert(name.to_owned());
             }
         }
+
         let params = entry.params.entries().filter(|(name, _)| *name != parallel::FIELD);
         for (name, _) in params.chain(entry.credential.entries()).chain(entry.defaults.entries()) {
             if !is_read(name) && name != "ssl_verify" && !identity::is_param(name) && !budgets::is_param(name) {
                 self.ignored.insert(describe_ignored("litellm_params", name));
             }
         }
+
         for (name, _) in entry.model_info.entries().filter(|(name, _)| UNREAD_MODEL_FIELDS.contains(name)) {
             self.ignored.insert(describe_ignored("model_info", name));
         }
@@ -101,21 +103,21 @@ impl<'a> Reader<'a> {
             ("general_settings", &["master_key"]),
             ("environment_variables", &[]),
         ];
+
         let failover = [retries::SETTINGS, retries::FALLBACKS].concat();
         for (section, value) in self.file.entries() {
             match READ.iter().find(|(name, _)| *name == section) {
                 Some(("environment_variables", _)) => {}
                 Some((_, known)) => {
-                    let names = Map::of(value)
-                        .entries()
-                        .map(|(name, _)| name)
-                        .filter(|name| !known.contains(name))
-                        .filter(|name| section == "general_settings" || !failover.contains(name))
-                        .filter(|name| section != "litellm_settings" || !is_provider_key(name))
-                        .filter(|name| {
-                            (section, *name) != ("litellm_settings", "timezone") || !self.read.money.reads_time_zone
-                        });
-                    self.ignored.extend(names.map(|name| describe_ignored(section, name)));
+                    for (name, _) in Map::of(value).entries() {
+                        let is_failover = section != "general_settings" && failover.contains(&name);
+                        let is_key = section == "litellm_settings" && is_provider_key(name);
+                        let is_used_zone =
+                            section == "litellm_settings" && name == "timezone" && self.read.money.reads_time_zone;
+                        if !(known.contains(&name) || is_failover || is_key || is_used_zone) {
+                            self.ignored.insert(describe_ignored(section, name));
+                        }
+                    }
                 }
                 None if ["model_list", "include", "credential_list", "quotum", "preset"].contains(&section) => {}
                 None if own::GUARDRAIL_SECTIONS.contains(&section) => {}

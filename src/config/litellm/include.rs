@@ -28,6 +28,15 @@ pub(super) struct Merged {
     pub(super) files: Vec<(PathBuf, Option<u64>)>,
 }
 
+/// One entry of an `include` list.
+struct Include {
+    /// The path as it is written.
+    entry: String,
+    declared_in: PathBuf,
+    /// The entry's location in the including file.
+    place: String,
+}
+
 /// Parses YAML into a tree. As in LiteLLM, the last of two duplicate keys wins.
 pub(super) fn parse(text: &str, name: &str) -> Result<Spanned<Tree>, Problem> {
     let options = yaml::options(text, DuplicateKeyPolicy::LastWins);
@@ -47,12 +56,15 @@ pub(super) fn merge_includes(text: &str, name: &str, is_offline: bool) -> Result
     let mut known = vec![root.clone()];
     let mut unseen = Vec::new();
     let mut files = Vec::new();
+
     let mut pending = entries(&tree, &root)?;
-    while let Some((entry, declared_in, place)) = (!pending.is_empty()).then(|| pending.remove(0)) {
+    while !pending.is_empty() {
+        let Include { entry, declared_in, place } = pending.remove(0);
         if is_offline {
             unseen.push(format!("include ({entry})"));
             continue;
         }
+
         // Paths are relative to the including file, or in older configurations to the root file.
         let path = declared_in.with_file_name(&entry);
         let path = if path.exists() { path } else { root.with_file_name(&entry) };
@@ -62,11 +74,13 @@ pub(super) fn merge_includes(text: &str, name: &str, is_offline: bool) -> Result
         if known.len() == MAX_FILES {
             return Err(unusable(place, format!("more than {MAX_FILES} files are included"), false));
         }
+
         files.push((path.clone(), stamp_of(&path)));
         let text = secret_files::read(&path).and_then(|bytes| secret_files::text(&path, bytes));
         let text = text.map_err(|error| {
             unusable(place, error.to_string(), matches!(error, secret_files::FileError::Unreadable(..)))
         })?;
+
         let file = path.display().to_string();
         let included = parse(&text, &file)?;
         pending.extend(entries(&included, &path)?);
@@ -74,6 +88,7 @@ pub(super) fn merge_includes(text: &str, name: &str, is_offline: bool) -> Result
         join(&mut tree, included);
         known.push(path);
     }
+
     Ok(Merged { tree, origins, unchecked: unseen, files })
 }
 
@@ -81,14 +96,16 @@ fn unusable(place: String, message: String, unreadable: bool) -> Problem {
     Problem { place, field: "include".into(), message, unreadable }
 }
 
-/// Returns each include of a file as its path, the including file, and its location there.
-fn entries(tree: &Spanned<Tree>, file: &Path) -> Result<Vec<(String, PathBuf, String)>, Problem> {
+/// Returns the includes of a file.
+fn entries(tree: &Spanned<Tree>, file: &Path) -> Result<Vec<Include>, Problem> {
     let Some(include) = Map::of(tree).get("include") else { return Ok(Vec::new()) };
-    let list: Option<Vec<_>> = Map::of(tree)
-        .list("include")
-        .iter()
-        .map(|entry| Some((text_of(&entry.value)?, file.into(), place(file, entry.referenced))))
-        .collect();
+
+    let parse_entry = |written: &Spanned<Tree>| {
+        let entry = text_of(&written.value)?;
+        Some(Include { entry, declared_in: file.into(), place: place(file, written.referenced) })
+    };
+    let list: Option<Vec<_>> = Map::of(tree).list("include").iter().map(parse_entry).collect();
+
     list.filter(|list| !list.is_empty()).ok_or_else(|| {
         let message = "is not a list of files. Write include: [models.yaml]".to_owned();
         Problem { place: place(file, include.referenced), field: "include".into(), message, unreadable: false }

@@ -33,7 +33,7 @@ impl<'a> Entry<'a> {
 impl<'a> Reader<'a> {
     /// Returns the name of a limit that is 0. Such an entry gets no traffic.
     pub(super) fn zero_limit(&self, entry: &Entry<'a>) -> Option<&'static str> {
-        let minutes = LIMITS.into_iter().filter_map(|(name, _)| Some((name, entry.limit(name)?.1)));
+        let minutes = LIMITS.into_iter().filter_map(|(name, _)| entry.limit(name).map(|(_, written)| (name, written)));
         let days = DAILY.into_iter().filter_map(|(name, _)| Some((name, entry.param(name)?)));
         let is_zero = |written: &Spanned<Tree>| self.scalar(written).is_some_and(|text| text.trim().parse() == Ok(0.0));
         minutes.chain(days).find(|(_, written)| is_zero(written)).map(|(name, _)| name)
@@ -45,8 +45,9 @@ impl<'a> Reader<'a> {
         let why = match self.scalar(written).and_then(|text| text.replace('_', "").trim().parse::<f64>().ok()) {
             Some(amount) if amount < 0.0 => "negative".to_owned(),
             Some(amount) if amount > max => format!("above {max}"),
-            _ => return self.number(Some(written), field, (1.0, max)).map(|amount| amount as u64),
+            _ => return self.number(Some(written), field, 1.0..=max).map(|amount| amount as u64),
         };
+
         self.out_of_range.push(format!("{field} ({why})"));
         None
     }
@@ -62,6 +63,7 @@ impl<'a> Reader<'a> {
                 Err(error) => self.problem(written.referenced, field, error.to_string()),
             }
         }
+
         if quotas.is_empty() { vec![no_limit()] } else { quotas }
     }
 
@@ -80,6 +82,7 @@ impl<'a> Reader<'a> {
             );
             return Vec::new();
         };
+
         let mut quotas = Vec::new();
         for (name, unit) in DAILY {
             let Some(written) = entry.param(name) else { continue };

@@ -22,6 +22,7 @@ mod terms;
 mod variables;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -38,7 +39,7 @@ use super::yaml::tree::Tree;
 use super::{Environment, Fallbacks, Secret, TokenSource};
 
 /// The valid range of `max_tokens`.
-const MAX_TOKENS: (f64, f64) = (1.0, i32::MAX as f64);
+const MAX_TOKENS: RangeInclusive<f64> = 1.0..=i32::MAX as f64;
 
 /// The supported `litellm_params` of an entry, besides its per-minute limits.
 const PARAMS: [&str; 30] = [
@@ -141,10 +142,12 @@ pub(in crate::config) fn read(text: &str, name: &str, env: Option<Environment<'_
         Ok(whole) => whole,
         Err(problem) => return Read { problems: vec![problem], ..Read::default() },
     };
+
     let file = Map::of(&whole.tree);
     let mut variables = variables::of(file, env);
     let ignored = variables::disable_proxy_switch(file, &mut variables).into_iter().collect();
     let read = Read { unchecked: whole.unchecked, files: whole.files, ..Read::default() };
+
     let mut reader = Reader {
         name,
         origins: &whole.origins,
@@ -162,6 +165,7 @@ pub(in crate::config) fn read(text: &str, name: &str, env: Option<Environment<'_
         fallbacks: Arc::default(),
         paused: BTreeSet::new(),
     };
+
     reader.file();
     reader.read.is_direct = reader.ignores_proxy_variables();
     reader.read.variables = variables.iter().map(|(name, value)| (name.clone(), Secret::new(value))).collect();
@@ -183,6 +187,17 @@ impl<'a> Entry<'a> {
     fn field(&self, rest: &str) -> String {
         format!("model_list[{}]{rest}", self.number)
     }
+}
+
+/// The entries of `model_list` that the file's warnings name.
+#[derive(Default)]
+struct NotableEntries {
+    /// The entries that are not served, each with the reason.
+    skipped: Vec<String>,
+    /// The models that support only Anthropic's API.
+    anthropic_only: Vec<String>,
+    /// The models that LiteLLM calls only through `/v1/responses`.
+    responses_only: Vec<String>,
 }
 
 struct Reader<'a> {
@@ -225,16 +240,32 @@ impl<'a> Reader<'a> {
     }
 
     fn file(&mut self) {
-        let file = *self.file;
-        let name = self.name;
         self.own_section();
         self.read_fallbacks();
         self.read_parallel_variable();
-        let mut skipped = Vec::new();
-        let mut anthropic_only = Vec::new();
-        let mut responses_only = Vec::new();
-        let mut last = None;
+
+        let notable = self.model_list();
+        self.require_deployments(&notable.skipped);
+
+        // This list is taken before the aliases are added, so it does not name them.
+        let unlimited = self.unlimited_models();
+        self.spread_weights();
+        self.names();
+        self.shared_budgets();
+        self.read_master_key();
+        self.note_settings();
+
+        self.read.warnings = self.warnings(notable, unlimited);
+    }
+
+    /// Adds the deployments of every entry that can be served.
+    fn model_list(&mut self) -> NotableEntries {
+        let file = *self.file;
+        let name = self.name;
+        let mut notable = NotableEntries::default();
+        let mut last_reason = None;
         let defaults = file.map("router_settings").map("default_litellm_params");
+
         for (number, entry) in file.list("model_list").iter().enumerate() {
             self.name = self.origins.get(number).map_or(name, String::as_str);
             let whole = Map::of(entry);
@@ -243,18 +274,20 @@ impl<'a> Reader<'a> {
             let entry =
                 Entry { number, root: whole, params, defaults, credential, model_info: whole.map("model_info") };
             self.note_ignored(&entry);
+
             match self.entry(&entry) {
                 Ok((deployments, weight)) => {
                     let path = deployments[0].upstream.path();
                     if path.ends_with("/anthropic/v1") || path.ends_with(CLAUDE_ON_VERTEX) {
-                        anthropic_only.push(deployments[0].model.clone());
+                        notable.anthropic_only.push(deployments[0].model.clone());
                     }
                     let text = |written: Option<&Spanned<Tree>>| self.scalar(written?);
                     if text(entry.param("model")).is_some_and(|model| model.contains("/responses/"))
                         || text(entry.model_info.get("mode")).as_deref() == Some("responses")
                     {
-                        responses_only.push(deployments[0].model.clone());
+                        notable.responses_only.push(deployments[0].model.clone());
                     }
+
                     self.read.weights.extend(vec![weight; deployments.len()]);
                     self.read.deployments.extend(deployments);
                 }
@@ -262,44 +295,49 @@ impl<'a> Reader<'a> {
                     let model = whole.get("model_name").and_then(|name| text_of(&name.value));
                     let model = model.map_or_else(String::new, |model| format!("{model}: "));
                     // Consecutive entries are often skipped for the same reason.
-                    let reason = if last.as_ref() == Some(&why) { "same reason" } else { &why };
-                    skipped.push(format!("{} ({model}{reason})", entry.field("")));
-                    last = Some(why);
+                    let reason = if last_reason.as_ref() == Some(&why) { "same reason" } else { &why };
+                    notable.skipped.push(format!("{} ({model}{reason})", entry.field("")));
+                    last_reason = Some(why);
                 }
                 // The error is already in `problems`.
                 Err(None) => {}
             }
         }
+
         self.name = name;
+        notable
+    }
+
+    /// Reports a file that has no deployment to serve.
+    fn require_deployments(&mut self, skipped: &[String]) {
+        let file = *self.file;
         if file.list("model_list").is_empty() && self.is_offline && !self.read.unchecked.is_empty() {
             // The models may be in an included file, which an offline check does not open.
         } else if file.list("model_list").is_empty() {
             let general = file.map("general_settings");
             let is_stored = matches!(general.any("store_model_in_db").map(|flag| &flag.value), Some(Tree::Flag(true)));
-            let message = match is_stored || general.get("database_url").is_some() {
-                true => {
-                    "no model is listed. quotum does not read models from LiteLLM's database, so list them in \
-                     this file"
-                }
-                false => "no model is listed. Add at least one",
+            let message = if is_stored || general.get("database_url").is_some() {
+                "no model is listed. quotum does not read models from LiteLLM's database, so list them in this file"
+            } else {
+                "no model is listed. Add at least one"
             };
             self.problem(file.at, "model_list", message);
         } else if self.read.deployments.is_empty() && self.read.problems.is_empty() && !self.read.has_paused {
             let message = format!("no entry can be served: {}", skipped.join("; "));
             self.problem(file.at, "model_list", message);
         }
-        let unlimited = self.unlimited_models();
-        self.spread_weights();
-        self.names();
-        self.shared_budgets();
-        self.read_master_key();
-        self.note_settings();
-        let remark = |what: &str, list: Vec<String>| {
-            (!list.is_empty()).then(|| format!("{}: {what}: {}", self.name, list.join(", ")))
-        };
+    }
+
+    /// Returns the file's warnings. `unlimited` are the models without a limit.
+    fn warnings(&mut self, notable: NotableEntries, unlimited: Vec<String>) -> Vec<String> {
+        let NotableEntries { skipped, mut anthropic_only, mut responses_only } = notable;
         anthropic_only.dedup();
         responses_only.dedup();
         let ignored: Vec<String> = std::mem::take(&mut self.ignored).into_iter().collect();
+
+        let remark = |what: &str, list: Vec<String>| {
+            (!list.is_empty()).then(|| format!("{}: {what}: {}", self.name, list.join(", ")))
+        };
         let remarks = [
             remark("models that are not served", skipped),
             remark("amounts that mean no limit", self.out_of_range.clone()),
@@ -313,7 +351,7 @@ impl<'a> Reader<'a> {
             remark("settings that are not read", ignored),
             remark("budgets and prices that are not used", self.read.money.unusable.clone()),
         ];
-        self.read.warnings = remarks.into_iter().flatten().collect();
+        remarks.into_iter().flatten().collect()
     }
 
     /// Returns an entry's deployments and routing weight. A wildcard entry can produce one deployment per provider.
@@ -323,15 +361,17 @@ impl<'a> Reader<'a> {
         if let Some(why) = self.unset_variable(entry) {
             return Err(Some(why));
         }
+
         let before = self.read.problems.len();
         let model = self.text(entry.root.get("model_name"), &entry.field(".model_name"));
-        let named = self.text(entry.param("model"), &entry.field(".litellm_params.model"));
+        let named = self.param_text(entry, "model");
         for (field, text) in [(".model_name", &model), (".litellm_params.model", &named)] {
             if text.as_ref().is_none_or(String::is_empty) && self.read.problems.len() == before {
                 self.problem(entry.root.at, entry.field(field), "is missing");
             }
         }
         let (Some(model), Some(named)) = (model, named) else { return Err(None) };
+
         if let Some(why) = endpoint::access_restriction(entry)
             .or_else(|| self.excluded_by_environment(entry))
             .or_else(|| self.excluded_by_tags(entry, &model))
@@ -343,18 +383,20 @@ impl<'a> Reader<'a> {
             self.read.has_paused = true;
             return Err(Some(format!("its {limit} is 0")));
         }
-        let mut ways = self.resolve_upstreams(entry, &model, &named)?;
-        for way in &mut ways {
-            way.access.rejects_guardrails = self.rejects_guardrails;
-            way.access.litellm = Some(Arc::clone(&self.fallbacks));
+
+        let mut upstreams = self.resolve_upstreams(entry, &model, &named)?;
+        for resolved in &mut upstreams {
+            resolved.access.rejects_guardrails = self.rejects_guardrails;
+            resolved.access.litellm = Some(Arc::clone(&self.fallbacks));
         }
-        let way = ways.remove(0);
+        let resolved = upstreams.remove(0);
+
         let quotas = self.quotas(entry);
         let timeouts = self.timeouts(entry);
         let failing = self.failing(entry, &model);
-        let weight = self.number(entry.param("weight"), &entry.field(".litellm_params.weight"), (0.0, 1_000.0));
+        let weight = self.number(entry.param("weight"), &entry.field(".litellm_params.weight"), 0.0..=1_000.0);
         let order = entry.param("order").or_else(|| entry.model_info.get("order"));
-        let order = self.number(order, &entry.field(".litellm_params.order"), (-1_000_000.0, 1_000_000.0));
+        let order = self.number(order, &entry.field(".litellm_params.order"), -1_000_000.0..=1_000_000.0);
         let id = self.text(entry.model_info.get("id"), &entry.field(".model_info.id"));
         let max_tokens = entry.param("max_tokens").or_else(|| entry.param("max_completion_tokens"));
         let max_tokens = self.number(max_tokens, &entry.field(".litellm_params.max_tokens"), MAX_TOKENS);
@@ -362,16 +404,17 @@ impl<'a> Reader<'a> {
         if self.read.problems.len() > before {
             return Err(None);
         }
-        let id = id.unwrap_or_else(|| default_id(&model, &named, &way.base));
+
+        let id = id.unwrap_or_else(|| default_id(&model, &named, &resolved.base));
         // As in LiteLLM, `base_model` identifies the model when the deployment's name does not.
-        let tokenizer = tokenizer_of(base_model.as_deref(), &way.upstream_model, &way.base);
+        let tokenizer = tokenizer_of(base_model.as_deref(), &resolved.upstream_model, &resolved.base);
         let id = self.unique_id(entry, id)?;
-        let default = Deployment::new(id, model, way.base);
+        let default = Deployment::new(id, model, resolved.base);
         let deployment = Deployment {
-            dollars: self.dollars(entry, &default.id, [base_model.as_ref(), Some(&named)]),
-            upstream_model: Some(way.upstream_model).filter(|upstream| *upstream != default.model),
-            api_key: way.api_key,
-            access: way.access.into(),
+            dollars: self.dollars(entry, &default.id, base_model.as_deref(), &named),
+            upstream_model: Some(resolved.upstream_model).filter(|upstream| *upstream != default.model),
+            api_key: resolved.api_key,
+            access: resolved.access.into(),
             timeouts,
             tls: self.upstream_tls(entry),
             classes: self.classes(&quotas),
@@ -384,6 +427,7 @@ impl<'a> Reader<'a> {
             failing,
             ..default
         };
+
         let mut deployment = self.with_terms(entry, deployment, base_model.as_deref());
         deployment.max_parallel_requests = self.max_parallel_requests(entry, &deployment);
         let daily = self.daily(entry);
@@ -391,6 +435,7 @@ impl<'a> Reader<'a> {
             deployment.quotas.retain(|quota| *quota != limits::no_limit());
             deployment.quotas.extend(daily);
         }
+
         let (limits, mode) = self.shared.differences(&deployment);
         for message in [limits, mode].into_iter().flatten() {
             self.problem(entry.model_info.at, entry.field(".model_info.quotum.limit_id"), message);
@@ -398,15 +443,17 @@ impl<'a> Reader<'a> {
         if self.read.problems.len() > before {
             return Err(None);
         }
-        let others = ways.into_iter().map(|way| Deployment {
-            id: format!("{}/{}", deployment.id, way.access.provider.as_deref().unwrap_or_default()),
-            upstream: way.base,
-            api_key: way.api_key,
-            access: way.access.into(),
+
+        let others = upstreams.into_iter().map(|resolved| Deployment {
+            id: format!("{}/{}", deployment.id, resolved.access.provider.as_deref().unwrap_or_default()),
+            upstream: resolved.base,
+            api_key: resolved.api_key,
+            access: resolved.access.into(),
             limit_id: Some(deployment.limit_id.clone().unwrap_or_else(|| deployment.id.clone())),
             ..deployment.clone()
         });
         let others: Vec<Deployment> = others.collect();
+
         // LiteLLM weights may be fractions, so scale them to integers.
         let weight = weight.map(|weight| (weight * 1_000.0).round() as u32);
         Ok(([vec![deployment], others].concat(), weight))
@@ -431,6 +478,7 @@ impl<'a> Reader<'a> {
         let file = *self.file;
         let filtered = entry.model_info.any("enable_tag_filtering");
         let filtered = filtered.or_else(|| file.map("router_settings").any("enable_tag_filtering"))?;
+
         let has_default_tag =
             |params: Map<'_>| params.list("tags").iter().any(|tag| text_of(&tag.value).as_deref() == Some("default"));
         let mut others = file.list("model_list").iter().map(Map::of);
@@ -448,6 +496,7 @@ impl<'a> Reader<'a> {
         entry.model_info.get("supported_environments")?;
         let names = entry.model_info.list("supported_environments").iter().filter_map(|name| text_of(&name.value));
         let names: Vec<String> = names.collect();
+
         match (self.env)("LITELLM_ENVIRONMENT") {
             Some(ours) if names.contains(&ours) => None,
             None if self.is_offline => {
@@ -474,11 +523,13 @@ impl<'a> Reader<'a> {
             self.ids.insert(id.clone(), 1);
             return Ok(id);
         };
+
         if let Some(named) = entry.model_info.get("id") {
             let message = format!("`{id}` is already used by an earlier entry. Give each entry a unique id");
             self.problem(named.referenced, entry.field(".model_info.id"), message);
             return Err(None);
         }
+
         let number = (last + 1..).find(|number| !self.ids.contains_key(&format!("{id}-{number}"))).unwrap_or(last);
         let numbered = format!("{id}-{number}");
         self.ids.extend([(id, number), (numbered.clone(), 1)]);
@@ -491,6 +542,7 @@ impl<'a> Reader<'a> {
         let Read { deployments, weights, .. } = &mut self.read;
         let weighed = deployments.iter().zip(weights.iter()).filter(|(_, weight)| weight.is_some());
         let weighed: BTreeSet<String> = weighed.map(|(deployment, _)| deployment.model.clone()).collect();
+
         for (deployment, weight) in deployments.iter().zip(weights.iter_mut()) {
             if weight.is_none() && weighed.contains(&deployment.model) {
                 *weight = Some(0);
@@ -503,6 +555,7 @@ impl<'a> Reader<'a> {
         if general.any("master_key").is_none() {
             self.read.credentials.extend(self.variable(&["LITELLM_MASTER_KEY"]).map(Secret::new));
         }
+
         let written = general.get("master_key");
         if let (Some(written), Some(key)) = (written, self.text(written, "general_settings.master_key")) {
             match super::model::scalar::placeholder(&key) {
@@ -519,6 +572,7 @@ impl<'a> Reader<'a> {
             self.problem(written.referenced, field, "is not a string");
             return None;
         };
+
         let Some(variable) = text.strip_prefix("os.environ/") else { return Some(text) };
         let found = (self.env)(variable);
         if found.is_none() && self.is_offline {
@@ -532,18 +586,32 @@ impl<'a> Reader<'a> {
         found
     }
 
+    /// Returns one of an entry's `litellm_params` as [`Self::text`] does.
+    fn param_text(&mut self, entry: &Entry<'a>, name: &str) -> Option<String> {
+        self.text(entry.param(name), &entry.field(&format!(".litellm_params.{name}")))
+    }
+
+    /// Like [`Self::text`], but returns `None` instead of the placeholder that a variable gives offline.
+    fn known_text(&mut self, written: &Spanned<Tree>, field: &str) -> Option<String> {
+        let unchecked_before = self.read.unchecked.len();
+        let text = self.text(Some(written), field);
+        if self.read.unchecked.len() == unchecked_before { text } else { None }
+    }
+
     /// Returns a number within `range`. As in Python, it may be quoted and contain underscores.
-    fn number(&mut self, written: Option<&Spanned<Tree>>, field: &str, range: (f64, f64)) -> Option<f64> {
+    fn number(&mut self, written: Option<&Spanned<Tree>>, field: &str, range: RangeInclusive<f64>) -> Option<f64> {
         let unseen = self.read.unchecked.len();
         let text = self.text(written, field)?;
         if self.read.unchecked.len() > unseen {
-            return Some(range.0);
+            // The text is the placeholder of a variable that an offline check cannot read, so any valid number will do.
+            return Some(*range.start());
         }
+
         let number: Option<f64> = text.replace('_', "").trim().parse().ok();
-        let number = number.filter(|number| (range.0..=range.1).contains(number));
+        let number = number.filter(|number| range.contains(number));
         if number.is_none() {
             let at = written.map_or(self.file.at, |written| written.referenced);
-            self.problem(at, field, format!("`{text}` is not a number between {} and {}", range.0, range.1));
+            self.problem(at, field, format!("`{text}` is not a number between {} and {}", range.start(), range.end()));
         }
         number
     }

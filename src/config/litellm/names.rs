@@ -30,12 +30,14 @@ impl<'a> Reader<'a> {
         if !named.contains('*') || has_provider {
             return Ok(Vec::new());
         }
+
         if named != "*" {
             return Ok(provider::of_pattern(named).into_iter().collect());
         }
         if base.is_some() || entry.param("api_key").is_some() || self.is_offline {
             return Ok(vec!["openai", "anthropic"]);
         }
+
         let mut found: Vec<provider::Provider> = Vec::new();
         for provider in provider::all().filter(|one| one.model.is_empty() && self.default_url(one).is_ok()) {
             if self.variable(&provider.keys).is_some()
@@ -44,6 +46,7 @@ impl<'a> Reader<'a> {
                 found.push(provider);
             }
         }
+
         if found.is_empty() {
             return Err(Some(
                 "`*` covers every provider whose API key is set, but none is set. Set one, such as OPENAI_API_KEY"
@@ -76,6 +79,7 @@ impl<'a> Reader<'a> {
                 self.serve_as(name, name);
             }
         }
+
         let named = self.read.deployments.len();
         for (alias, name) in self.group_aliases() {
             if self.is_paused(&name) {
@@ -84,6 +88,7 @@ impl<'a> Reader<'a> {
                 self.ignored.insert(format!("router_settings.model_group_alias.{alias} (its model is not served)"));
             }
         }
+
         // An alias replaces a model with the same name.
         let all = self.read.deployments.iter().enumerate();
         let hidden: Vec<bool> = all.map(|(i, one)| i < named && aliases.any(&one.model).is_some()).collect();
@@ -91,8 +96,10 @@ impl<'a> Reader<'a> {
         self.read.deployments.retain(|_| kept.next() != Some(&true));
         let mut kept = hidden.iter();
         self.read.weights.retain(|_| kept.next() != Some(&true));
+
         self.redirect_paused();
         self.serve_alias_map();
+
         for target in fallbacks.targets() {
             if !self.is_served(target) {
                 self.ignored.insert(format!("the fallback {target} (its model is not served)"));
@@ -110,7 +117,9 @@ impl<'a> Reader<'a> {
                 let before = self.read.deployments.len();
                 self.serve_as(alias, &target);
                 let chain = self.fallbacks.chain(&target);
-                self.read.deployments[before..].iter_mut().for_each(|added| added.failing.fallbacks.clone_from(&chain));
+                for added in &mut self.read.deployments[before..] {
+                    added.failing.fallbacks.clone_from(&chain);
+                }
             } else if !models
                 .any(|params| params.get("model").and_then(|model| self.scalar(model)).as_deref() == Some(alias))
             {
@@ -136,13 +145,15 @@ impl<'a> Reader<'a> {
             let mut chain = self.fallbacks.chain(name);
             chain.retain(|model| !paused.contains(model) && self.is_served(model));
             let Some((first, rest)) = chain.split_first() else { continue };
+
             let before = self.read.deployments.len();
             self.serve_as(name, first);
             for added in &mut self.read.deployments[before..] {
                 added.failing.fallbacks = rest.to_vec();
                 let access = Arc::make_mut(&mut added.access);
                 // Like any fallback, it is charged to the model that was requested.
-                (access.is_fallback, access.served_by) = (true, access.alias_of.take());
+                access.is_fallback = true;
+                access.served_by = access.alias_of.take();
             }
         }
     }
@@ -168,6 +179,7 @@ impl<'a> Reader<'a> {
                 found.extend(beside.filter_map(|(wildcard, i)| Some((*i, wildcard.upstream_model(name)?))));
             }
         }
+
         for (i, upstream_model) in &found {
             let mut one = self.read.deployments[*i].under_alias(alias, name);
             one.upstream_model = Some(upstream_model.clone());

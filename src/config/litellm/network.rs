@@ -19,7 +19,9 @@ impl<'a> Reader<'a> {
             let written = self.file.map("litellm_settings").any(name).and_then(|value| self.scalar(value));
             [written, (self.env)(&name.to_ascii_uppercase())].iter().flatten().any(|text| flag(text) == Some(true))
         };
-        let [is_disabled, is_forced] = ["disable_aiohttp_trust_env", "aiohttp_trust_env"].map(is_on);
+
+        let is_disabled = is_on("disable_aiohttp_trust_env");
+        let is_forced = is_on("aiohttp_trust_env");
         is_disabled && !is_forced
     }
 
@@ -30,6 +32,7 @@ impl<'a> Reader<'a> {
         let verify = own.find_map(|value| self.setting("litellm_params.ssl_verify", value));
         let verify = verify.or_else(|| self.named_variable("SSL_VERIFY"));
         let verify = verify.or_else(|| self.setting("litellm_settings.ssl_verify", settings.any("ssl_verify")?));
+
         let mut tls = UpstreamTls::default();
         match verify.map(|(name, text)| (name, flag(&text), text)) {
             None | Some((_, Some(true), _)) => {}
@@ -43,14 +46,16 @@ impl<'a> Reader<'a> {
                 tls.authorities = self.loaded(name, found, &mut tls.errors);
             }
         }
+
         match self.client_certificate() {
             None => {}
             Some((name, _)) if self.is_offline => self.not_checked(name),
             Some((name, [chain, key])) => {
-                let found = self.tls_files.client([&chain, &key], &mut self.read.files);
+                let found = self.tls_files.client(&chain, &key, &mut self.read.files);
                 tls.client = self.loaded(name, found, &mut tls.errors);
             }
         }
+
         (tls != UpstreamTls::default() || !tls.errors.is_empty()).then(|| Arc::new(tls))
     }
 
@@ -60,7 +65,11 @@ impl<'a> Reader<'a> {
         let settings = self.file.map("litellm_settings");
         let (name, path) = match (self.named_variable("SSL_CERTIFICATE"), settings.list("ssl_certificate")) {
             (Some(variable), _) => variable,
-            (None, [chain, key]) => return Some((NAME, [self.setting(NAME, chain)?.1, self.setting(NAME, key)?.1])),
+            (None, [chain, key]) => {
+                let (_, chain) = self.setting(NAME, chain)?;
+                let (_, key) = self.setting(NAME, key)?;
+                return Some((NAME, [chain, key]));
+            }
             (None, _) => self.setting(NAME, settings.get("ssl_certificate")?)?,
         };
         Some((name, [path.clone(), path]))
@@ -80,6 +89,7 @@ impl<'a> Reader<'a> {
             (None, Some(text)) => self.warn(format!("{name} is ignored, because {text} is not set. Set or remove it.")),
             (None, None) => self.warn(format!("{name} is ignored, because it is not a path. Correct or remove it.")),
         }
+
         Some((name, found.filter(|text| !text.is_empty())?))
     }
 

@@ -59,6 +59,7 @@ impl<'a> Reader<'a> {
                 );
             }
         }
+
         for (name, value) in own.map("tokens").entries() {
             let field = format!("quotum.tokens.{name}");
             if !provider::is_known(name) {
@@ -70,6 +71,7 @@ impl<'a> Reader<'a> {
                 None => self.problem(value.referenced, field, format!("is not a token source. {TOKEN}")),
             }
         }
+
         self.preset();
         self.protection();
     }
@@ -77,11 +79,12 @@ impl<'a> Reader<'a> {
     /// Reads `preset`, which may be at the top level, as in quotum's own file, or in the `quotum` section.
     fn preset(&mut self) {
         for (section, field) in [(*self.file, "preset"), (self.file.map("quotum"), "quotum.preset")] {
-            let Some(written) = section.any("preset").filter(|it| !matches!(it.value, Tree::Nothing)) else { continue };
-            let unchecked = self.read.unchecked.len();
-            // Offline, a variable gives only a placeholder.
-            let text = self.text(Some(written), field).filter(|_| self.read.unchecked.len() == unchecked);
-            let Some(text) = text else { continue };
+            let Some(written) = section.any("preset") else { continue };
+            if matches!(written.value, Tree::Nothing) {
+                continue;
+            }
+            let Some(text) = self.known_text(written, field) else { continue };
+
             let setting = Setting { text, place: self.place(written.referenced), field: field.into() };
             if self.read.preset.replace(setting).is_some() {
                 self.problem(written.referenced, field, "is also set at the top level. Remove one of the two");
@@ -102,7 +105,8 @@ impl<'a> Reader<'a> {
     pub(super) fn token(&self, provider: &str) -> Option<TokenSource> {
         let family = ["azure", "vertex_ai"].into_iter().find(|family| provider.starts_with(family));
         let mut names = [Some(provider), family].into_iter().flatten();
-        names.find_map(|name| Some(self.tokens.iter().find(|(known, _)| known == name)?.1.clone()))
+        let (_, source) = names.find_map(|name| self.tokens.iter().find(|(known, _)| known == name))?;
+        Some(source.clone())
     }
 
     /// Rejects a file with which LiteLLM would check callers or prompts, unless `quotum.without` waives that check.
@@ -115,6 +119,7 @@ impl<'a> Reader<'a> {
         let guards = guards.filter(|names| is_guard(names) || module.list("callbacks").iter().any(is_guard));
         let without = file.map("quotum").list("without").iter().filter_map(|name| text_of(&name.value));
         let without: Vec<String> = without.collect();
+
         let unchecked = "quotum does not run guardrails on prompts and responses";
         let mut found = vec![("guardrails", guards, "litellm_settings.callbacks".to_owned(), unchecked)];
         let sections = GUARDRAIL_SECTIONS.map(|name| (file.any(name), name.to_owned()));
@@ -126,12 +131,18 @@ impl<'a> Reader<'a> {
                 Runs::Always => found.push(("guardrails", section, field, unchecked)),
             }
         }
+
         found.extend(
             ACCESS_CONTROLS
                 .map(|(name, effect)| ("custom_auth", general.any(name), format!("general_settings.{name}"), effect)),
         );
+
         for (what, value, field, effect) in found {
-            if let Some(at) = value.filter(|value| protects(&value.value) && !without.iter().any(|name| name == what)) {
+            let is_waived = without.iter().any(|name| name == what);
+            if let Some(at) = value
+                && protects(&at.value)
+                && !is_waived
+            {
                 let message = format!(
                     "{effect}. Keep LiteLLM in front of quotum, or add `quotum: {{ without: [{what}] }}` to the \
                      file to run without this check"
@@ -155,10 +166,15 @@ enum Runs {
 impl Runs {
     /// Returns for which requests the guardrails of a section run.
     fn of(section: &str, written: &Tree) -> Self {
+        if !protects(written) {
+            return Self::Never;
+        }
+        // A policy runs only if a request names it. `policy_attachments` is checked separately.
+        if section == "policies" {
+            return Self::OnRequest;
+        }
+
         match written {
-            written if !protects(written) => Self::Never,
-            // A policy runs only if a request names it. `policy_attachments` is checked separately.
-            _ if section == "policies" => Self::OnRequest,
             Tree::List(guardrails) if section != "policy_attachments" => {
                 guardrails.iter().map(Self::of_one).max().unwrap_or(Self::Never)
             }
@@ -174,11 +190,13 @@ impl Runs {
             (None, [(_, terms)]) => Map::of(terms),
             (None, _) => return Self::Always,
         };
+
         let modes = terms.list("mode").iter().chain(terms.get("mode"));
         let mut modes = modes.filter_map(|mode| text_of(&mode.value)).peekable();
         if modes.peek().is_some() && modes.all(|mode| mode == "logging_only") {
             return Self::Never;
         }
+
         // Without a mode, LiteLLM runs it for every request. The legacy format has `callbacks` instead of a mode.
         let has_mode = ["mode", "callbacks"].into_iter().any(|name| terms.get(name).is_some());
         match terms.any("default_on").map(|flag| &flag.value) {

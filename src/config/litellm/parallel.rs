@@ -51,12 +51,16 @@ impl<'a> Reader<'a> {
             ParallelSetting::Params => (entry.params.any(FIELD), entry.field(&format!(".{}", setting.field()))),
             ParallelSetting::RouterDefault => (router.any(ROUTER_FIELD), setting.field().to_owned()),
         };
+
         let is_fleet = self.read.parallel.is_fleet;
-        let [params, default] = [ParallelSetting::Params, ParallelSetting::RouterDefault].map(|it| match source(it) {
+        let mut value_of = |setting| match source(setting) {
             (None, _) => Value::Null,
             (Some(written), field) if is_fleet => self.resolved(written, &field),
             (Some(written), _) => json_of(&written.value),
-        });
+        };
+        let params = value_of(ParallelSetting::Params);
+        let default = value_of(ParallelSetting::RouterDefault);
+
         let located = |setting| {
             let (written, field) = source(setting);
             (written.map_or(entry.root.at, |written| written.referenced), field)
@@ -67,6 +71,7 @@ impl<'a> Reader<'a> {
             self.problem(at, field, problem.message);
             ParallelLimit::Unset
         });
+
         match limit {
             ParallelLimit::Unset => {}
             ParallelLimit::Zero(setting) => {
@@ -84,6 +89,7 @@ impl<'a> Reader<'a> {
                 self.read.parallel.fields.insert(deployment.id.clone(), (place, field));
             }
         }
+
         limit.enforced()
     }
 
@@ -95,6 +101,7 @@ impl<'a> Reader<'a> {
             let more = if more > 0 { format!(" and {more} more") } else { String::new() };
             format!("{} ({}{more})", setting.field(), named.join(", "))
         };
+
         let settings: Vec<String> = self.read.parallel.unenforced.iter().map(describe).collect();
         let verb = if settings.len() == 1 { "is" } else { "are" };
         let unless = if self.is_offline { " unless the pod has QUOTUM_PARALLEL=fleet" } else { "" };

@@ -6,6 +6,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use serde_saphyr::Spanned;
+
 use super::section::{Map, json_of, text_of};
 use super::{Entry, Reader};
 use crate::config::Fallbacks;
@@ -42,9 +44,10 @@ impl<'a> Reader<'a> {
             (router.get("timeout"), "router_settings.timeout".into()),
             (module.get("request_timeout"), "litellm_settings.request_timeout".into()),
         ];
+
         let default = self.keep_alive();
         let Some((written, field)) = places.into_iter().find(|(written, _)| written.is_some()) else { return default };
-        let seconds = self.number(written, &field, (0.001, 86_400.0));
+        let seconds = self.number(written, &field, 0.001..=86_400.0);
         let timeout = seconds.map(Duration::from_secs_f64);
         Timeouts { first_byte: timeout.unwrap_or(default.first_byte), idle: timeout.unwrap_or(default.idle), ..default }
     }
@@ -66,7 +69,7 @@ impl<'a> Reader<'a> {
         let file = *self.file;
         let router = file.map("router_settings");
         let module = file.map("litellm_settings");
-        let [retries, allowed, cooldown] = SETTINGS.map(|name| {
+        let mut setting = |name: &str, max: f64| {
             let places = [
                 (entry.model_info.get(name), entry.field(&format!(".model_info.{name}"))),
                 (entry.param(name), entry.field(&format!(".litellm_params.{name}"))),
@@ -74,8 +77,13 @@ impl<'a> Reader<'a> {
                 (module.get(name), format!("litellm_settings.{name}")),
             ];
             let (written, field) = places.into_iter().find_map(|(written, field)| Some((written?, field)))?;
-            self.number(Some(written), &field, (0.0, if name == "cooldown_time" { 86_400.0 } else { MAX_COUNT }))
-        });
+            self.number(Some(written), &field, 0.0..=max)
+        };
+
+        let retries = setting("num_retries", MAX_COUNT);
+        let allowed = setting("allowed_fails", MAX_COUNT);
+        let cooldown = setting("cooldown_time", 86_400.0);
+
         let (default, retries_after) = self.retry_policy(model);
         FailoverSettings {
             retries: default.unwrap_or(retries.unwrap_or_default() as u32),
@@ -96,17 +104,18 @@ impl<'a> Reader<'a> {
                 self.ignored.insert(format!("router_settings.{field} (write the checks as a list)"));
             }
         }
+
         let own = router.map("model_group_affinity_config");
-        let lists = [
-            ("optional_pre_call_checks", router.list("optional_pre_call_checks")),
-            ("model_group_affinity_config", own.list(model)),
-        ];
-        let [for_all, for_model] = lists.map(|(field, checks)| {
+        let mut has_affinity = |field: &str, checks: &[Spanned<Tree>]| {
             let names = checks.iter().filter_map(|check| text_of(&check.value));
             let (known, others): (Vec<_>, Vec<_>) = names.partition(|name| name == "session_affinity");
             self.ignored.extend(others.iter().map(|name| format!("router_settings.{field} ({name})")));
             !known.is_empty()
-        });
+        };
+
+        // Both lists are read, so that the unsupported checks of both are reported.
+        let for_all = has_affinity("optional_pre_call_checks", router.list("optional_pre_call_checks"));
+        let for_model = has_affinity("model_group_affinity_config", own.list(model));
         if own.get(model).is_some() { for_model } else { for_all }
     }
 }
@@ -119,24 +128,25 @@ impl<'a> Reader<'a> {
         let Some((section, policy)) = own.or_else(|| Some(("retry_policy", router.get("retry_policy")?))) else {
             return (None, BTreeMap::new());
         };
+
         let mut default = None;
         let mut after = BTreeMap::new();
         for (name, value) in Map::of(policy).entries() {
             let field = format!("router_settings.{section}.{name}");
-            let known = KINDS.iter().find(|(kind, _)| *kind == name);
-            if known.is_none() {
+            let Some((_, statuses)) = KINDS.iter().find(|(kind, _)| *kind == name) else {
                 self.ignored.insert(format!(
                     "{field} (such requests are either not retried or fail over to another deployment)"
                 ));
                 continue;
-            }
+            };
             if matches!(value.value, Tree::Nothing) {
                 continue;
             }
-            let Some(retries) = self.number(Some(value), &field, (0.0, MAX_COUNT)).map(|retries| retries as u32) else {
+
+            let Some(retries) = self.number(Some(value), &field, 0.0..=MAX_COUNT).map(|retries| retries as u32) else {
                 continue;
             };
-            match known.map_or(&[][..], |(_, statuses)| statuses) {
+            match *statuses {
                 [] => default = Some(retries),
                 statuses => after.extend(statuses.iter().map(|status| (*status, retries))),
             }
@@ -156,21 +166,35 @@ impl Reader<'_> {
                 (!is_empty).then(|| (format!("{section}.{name}"), written))
             })
         };
+
         let mut fallbacks = Fallbacks::new(self.group_aliases().into_iter().collect());
-        let rules = find("fallbacks").filter(|(_, rules)| !fallbacks.set_rules(&json_of(&rules.value)));
-        let defaults = find("default_fallbacks").filter(|(_, all)| !fallbacks.add_default(&json_of(&all.value)));
-        for (field, _) in rules.into_iter().chain(defaults) {
+        let mut note_partly_ignored = |field: String| {
             self.ignored.insert(format!("part of {field} (use a list of model names without other parameters)"));
+        };
+        if let Some((field, rules)) = find("fallbacks") {
+            let is_complete = fallbacks.set_rules(&json_of(&rules.value));
+            if !is_complete {
+                note_partly_ignored(field);
+            }
         }
+        if let Some((field, defaults)) = find("default_fallbacks") {
+            let is_complete = fallbacks.add_default(&json_of(&defaults.value));
+            if !is_complete {
+                note_partly_ignored(field);
+            }
+        }
+
         for pattern in fallbacks.keys().filter(|key| key.contains('*')) {
             self.ignored.insert(format!("the fallbacks of {pattern} (LiteLLM supports no wildcard there except *)"));
         }
+
         if let Some((field, written)) = find("max_fallbacks") {
             match self.scalar(written).and_then(|depth| depth.trim().parse().ok()) {
                 Some(depth) => fallbacks.depth = depth,
                 None => drop(self.ignored.insert(format!("{field} (not a whole number)"))),
             }
         }
+
         self.fallbacks = Arc::new(fallbacks);
     }
 }

@@ -22,10 +22,13 @@ impl<'a> Reader<'a> {
         let terms = match Terms::read(&value) {
             Ok(terms) => terms,
             Err(problems) => {
-                problems.iter().for_each(|problem| self.report(written, &field, problem));
+                for problem in &problems {
+                    self.report(written, &field, problem);
+                }
                 return known;
             }
         };
+
         let mut quotas = Vec::new();
         for quota in known.quotas.iter().filter(|quota| **quota != no_limit()) {
             match terms.quota(quota.unit(), quota.amount()) {
@@ -36,6 +39,7 @@ impl<'a> Reader<'a> {
         if quotas.is_empty() {
             quotas.push(no_limit());
         }
+
         let policy = match terms.policy(&quotas, known.edge) {
             Ok(policy) => policy,
             Err(problem) => {
@@ -47,6 +51,7 @@ impl<'a> Reader<'a> {
             // The longest `edge` among the deployments that share the limit is applied later.
             quotas.extend(Terms::paired_buckets(&quotas, Duration::ZERO));
         }
+
         let models = base_model.into_iter().chain(Some(known.upstream_model.as_deref().unwrap_or(&known.model)));
         let (counting, is_output_weight_assumed) = terms.counting(models);
         let metering = terms.metering(known.tokenizer);
@@ -81,12 +86,14 @@ impl<'a> Reader<'a> {
     pub(super) fn classes(&mut self, quotas: &[Quota]) -> Classes {
         const SECTION: &str = "litellm_settings";
         let Some(section) = self.file.any(SECTION) else { return Classes::default() };
+
         let mut settings = json!({});
         for name in ["priority_reservation", "priority_reservation_settings"] {
             if let Some(written) = self.file.map(SECTION).any(name) {
                 settings[name] = self.resolved(written, &format!("{SECTION}.{name}"));
             }
         }
+
         let limited = quotas.iter().filter(|quota| **quota != no_limit());
         let limits: Vec<_> = limited.map(|quota| (quota.unit(), quota.amount())).collect();
         match class_weights(&settings, &limits) {
@@ -113,13 +120,14 @@ impl<'a> Reader<'a> {
                 .map(|(name, value)| (name.clone(), self.resolved(value, &format!("{field}.{name}"))))
                 .collect(),
             Tree::Text(text) => {
-                let variable = text.strip_prefix("os.environ/");
-                if let Some(unset) = variable.filter(|name| !self.is_offline && (self.env)(name).is_none()) {
+                if !self.is_offline
+                    && let Some(unset) = text.strip_prefix("os.environ/")
+                    && (self.env)(unset).is_none()
+                {
                     self.ignored.insert(format!("{field} (the environment variable {unset} is not set)"));
                     return Value::Null;
                 }
-                let unseen = self.read.unchecked.len();
-                self.text(Some(written), field).filter(|_| self.read.unchecked.len() == unseen).into()
+                self.known_text(written, field).into()
             }
             other => json_of(other),
         }

@@ -34,6 +34,7 @@ pub(super) fn disable_proxy_switch(file: Map<'_>, variables: &mut BTreeMap<Strin
     if written.as_ref() == Some(value) {
         return None;
     }
+
     *value = "false".to_owned();
     Some(format!("environment_variables.{NAME} (requests go to each entry's provider, not to another LiteLLM proxy)"))
 }

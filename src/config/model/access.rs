@@ -97,12 +97,13 @@ const FIRST_WITH_RESPONSES: &str = "2025-03-01";
 
 /// Returns the base URL for `/responses` on an Azure resource, for the given API version.
 pub(in crate::config) fn azure_responses(resource: &str, version: &str) -> String {
-    match version.starts_with("20") {
-        true if version.ends_with("-preview") && version >= FIRST_WITH_RESPONSES => {
-            format!("{resource}/openai?api-version={version}")
-        }
-        true => format!("{resource}/openai/v1?api-version=preview"),
-        false => format!("{resource}/openai/v1?api-version={version}"),
+    let is_dated = version.starts_with("20");
+    if !is_dated {
+        format!("{resource}/openai/v1?api-version={version}")
+    } else if version.ends_with("-preview") && version >= FIRST_WITH_RESPONSES {
+        format!("{resource}/openai?api-version={version}")
+    } else {
+        format!("{resource}/openai/v1?api-version=preview")
     }
 }
 
@@ -117,6 +118,7 @@ impl Access {
     pub(in crate::config) fn from_url(upstream: &Uri) -> Arc<Self> {
         let text = upstream.to_string();
         let Some((resource, rest)) = text.split_once("/openai/deployments/") else { return Self::none() };
+
         let version =
             upstream.query().unwrap_or_default().split('&').find_map(|pair| pair.strip_prefix("api-version="));
         let responses = azure_responses(resource, version.unwrap_or("v1")).parse().ok();

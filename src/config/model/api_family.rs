@@ -34,6 +34,7 @@ impl Deployment {
     pub(crate) fn has_family(&self, family: ApiFamily) -> Option<bool> {
         let path = self.upstream.path().trim_end_matches('/');
         let model = self.upstream_model.as_ref().unwrap_or(&self.model);
+
         let own = match self.native_api() {
             Some(NativeApi::Bedrock) => ApiFamily::Bedrock,
             Some(_) if self.is_vertex() => ApiFamily::Vertex,
@@ -48,6 +49,7 @@ impl Deployment {
             None if of_model(model).or_else(|| of_pattern(model)) == Some("openai") => ApiFamily::OpenAi,
             None => return (!matches!(family, ApiFamily::OpenAi | ApiFamily::Anthropic)).then_some(false),
         };
+
         Some(match family {
             ApiFamily::OpenAi if self.has_openai_path() => true,
             ApiFamily::Anthropic if path.ends_with("/anthropic/v1") => true,

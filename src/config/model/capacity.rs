@@ -34,7 +34,11 @@ fn describe<'a>(
 ) -> Vec<String> {
     let is_sliced = |quota: &&Quota| matches!(quota.kind(), WindowKind::Sliding { .. } | WindowKind::Bucket { .. });
     let lines = |quota: &Quota| {
-        let slices = slices(*quota).filter(|_| quota.amount() < Quota::MAX_AMOUNT)?;
+        let slices = slices(*quota)?;
+        if quota.amount() >= Quota::MAX_AMOUNT {
+            return None;
+        }
+
         let capacity = format!(
             "  {owner} limit of {}: the largest request or burst is {}, and steady load can use {:.0}%",
             quota.readable(),
@@ -43,6 +47,7 @@ fn describe<'a>(
         );
         Some([capacity].into_iter().chain(advice(*quota)))
     };
+
     quotas.filter(is_sliced).collect::<BTreeSet<_>>().into_iter().filter_map(lines).flatten().collect()
 }
 
@@ -53,6 +58,7 @@ fn advice(quota: Quota) -> Vec<String> {
         lines
             .push(format!("    Its refill is rounded down. With `burst: {burst}`, steady load can use {percent:.0}%."));
     }
+
     let slices = quota.slices();
     let fill = slices.length() * (slices.lifetime - 1) as u32;
     if fill > SLOW_FILL {

@@ -214,7 +214,8 @@ impl Default for Timeouts {
     fn default() -> Self {
         let seconds = Duration::from_secs;
         // Matches the SDKs' timeout. With a shorter one, callers would retry and the upstream would do the work twice.
-        let (first_byte, idle) = (seconds(600), seconds(600));
+        let first_byte = seconds(600);
+        let idle = seconds(600);
         // uvicorn, and therefore vLLM, closes idle connections after 5 s without announcing that.
         Self { connect: seconds(5), first_byte, idle, keep_alive: seconds(4), is_keep_alive_written: false }
     }
@@ -222,7 +223,16 @@ impl Default for Timeouts {
 
 /// The limits seen so far, by limit id, each as configured by the first deployment that uses it.
 #[derive(Debug, Default)]
-pub(in crate::config) struct SharedLimits(BTreeMap<String, (String, Vec<Quota>, Mode, Classes)>);
+pub(in crate::config) struct SharedLimits(BTreeMap<String, FirstSharer>);
+
+/// The first deployment that uses a limit, with the settings that the others must repeat.
+#[derive(Debug)]
+struct FirstSharer {
+    id: String,
+    quotas: Vec<Quota>,
+    mode: Mode,
+    classes: Classes,
+}
 
 impl SharedLimits {
     /// Compares a deployment with the first one that has the same limit id. Returns an error message if their limits or
@@ -231,27 +241,32 @@ impl SharedLimits {
         let mut quotas = deployment.quotas.clone();
         quotas.retain(|quota| !is_paired_bucket(*quota, deployment.quotas.iter().copied()));
         quotas.sort();
+
         let limit = deployment.limit_name();
-        let (sharer, shared, mode, classes) = self
-            .0
-            .entry(limit.to_owned())
-            .or_insert_with(|| (deployment.id.clone(), quotas.clone(), deployment.mode, deployment.classes.clone()));
-        let limits = (*shared != quotas).then(|| {
-            format!(
+        let first = self.0.entry(limit.to_owned()).or_insert_with(|| FirstSharer {
+            id: deployment.id.clone(),
+            quotas: quotas.clone(),
+            mode: deployment.mode,
+            classes: deployment.classes.clone(),
+        });
+        let FirstSharer { id: sharer, quotas: shared, mode, classes } = first;
+
+        let has_same_classes =
+            classes.weights == deployment.classes.weights && classes.guarantees == deployment.classes.guarantees;
+        let limits = if *shared != quotas {
+            Some(format!(
                 "shares the limit `{limit}` with deployment `{sharer}` but has different limits. Use the same \
                  limits in both"
-            )
-        });
-        let limits = limits.or_else(|| {
-            (classes.weights != deployment.classes.weights || classes.guarantees != deployment.classes.guarantees).then(
-                || {
-                    format!(
-                        "shares the limit `{limit}` with deployment `{sharer}` but has different `classes`. Use \
-                         the same classes in both"
-                    )
-                },
-            )
-        });
+            ))
+        } else if !has_same_classes {
+            Some(format!(
+                "shares the limit `{limit}` with deployment `{sharer}` but has different `classes`. Use the same \
+                 classes in both"
+            ))
+        } else {
+            None
+        };
+
         let mode = (*mode != deployment.mode).then(|| {
             format!(
                 "shares the limit `{limit}` with deployment `{sharer}`, whose mode is {mode}. Use the same mode \
@@ -269,6 +284,7 @@ pub(in crate::config) fn tokenizer_of(base_model: Option<&str>, upstream_model: 
         // Prices files put a provider and a region first, as in `azure/eu/gpt-4o`.
         return Tokenizer::of_model(base.rsplit_once('/').map_or(base, |(_, model)| model));
     }
+
     let is_azure = upstream.host().is_some_and(|host| host.to_ascii_lowercase().ends_with(".azure.com"))
         || upstream.path().contains("/openai/deployments/");
     if is_azure { Tokenizer::Bytes } else { Tokenizer::of_model(upstream_model) }
@@ -295,6 +311,7 @@ pub(in crate::config) fn upstream_base(text: &str) -> Result<Uri, String> {
     if text.contains("${") || text.contains("{{") {
         return Err("contains a variable reference, which is not expanded. Write the value itself".into());
     }
+
     let uri: Uri = text.parse().map_err(|_| invalid.to_owned())?;
     let authority = uri.authority().ok_or(invalid)?;
     if authority.as_str().contains('@') {
@@ -307,6 +324,7 @@ pub(in crate::config) fn upstream_base(text: &str) -> Result<Uri, String> {
             return Err("has an invalid port. Use a port between 1 and 65535".into());
         }
     }
+
     if text.contains('#') {
         return Err(format!("{invalid}, without a fragment"));
     }

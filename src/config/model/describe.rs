@@ -9,19 +9,22 @@ pub(in crate::config) fn describe_deployment(deployment: &Deployment) -> String 
     let address = format!("{}://{host}{}", upstream.scheme_str().unwrap_or_default(), upstream.path());
     let provider = access.provider.as_ref().map(|provider| format!(" ({provider})")).unwrap_or_default();
     let name = upstream_model.as_ref().map(|name| format!(" as {name}")).unwrap_or_default();
+
     let limits = quotas.iter().filter(|quota| quota.amount() < crate::Quota::MAX_AMOUNT).map(ToString::to_string);
     let limits = limits.chain(deployment.max_parallel_requests.map(describe_slots));
     let limits: Vec<String> = limits.chain(deployment.dollars.describe_budgets(id)).collect();
     let price = deployment.dollars.describe_price();
     let limits = if limits.is_empty() { "no limit".to_owned() } else { limits.join(", ") };
+
     let key = match (&access.token, &access.aws, api_key) {
         (Some(source), ..) => format!(", {source}"),
         (None, Some(_), _) => ", AWS access keys".to_owned(),
         (None, None, Some(_)) => String::new(),
-        _ if access.takes_any_key => ", the caller's credential of any provider".to_owned(),
-        _ if access.is_passthrough => ", the caller's credential".to_owned(),
+        (None, None, None) if access.takes_any_key => ", the caller's credential of any provider".to_owned(),
+        (None, None, None) if access.is_passthrough => ", the caller's credential".to_owned(),
         (None, None, None) => ", no API key".to_owned(),
     };
+
     let output = deployment.counting.output;
     let weight = if deployment.is_output_weight_assumed {
         format!(", output tokens count {output}x (assumed for an unknown model; set `weights.output`)")
@@ -30,6 +33,7 @@ pub(in crate::config) fn describe_deployment(deployment: &Deployment) -> String 
     } else {
         String::new()
     };
+
     let failover = failover(&deployment.failing);
     let guarantees = deployment.classes.guarantees();
     let guarantees: String = guarantees.map(|(class, percent)| format!(", {percent}% guaranteed to {class}")).collect();

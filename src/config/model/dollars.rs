@@ -59,12 +59,14 @@ impl Dollars {
                 (regional, usual) => regional.or(usual).cloned(),
             }
         });
+
         let own = match (&self.own, &listed) {
             (None, _) => return listed,
             (Some(own), Some(Listing::Tokens(listed))) if self.inherits => Arc::new(own.over(listed)),
             (Some(own), Some(Listing::Tokens(listed))) => Arc::new((**own).clone().with_limits_of(listed)),
             (Some(own), _) => Arc::clone(own),
         };
+
         let is_complete = own.has(Part::Input) && (own.has(Part::Output) || is_for_embeddings(model));
         if is_complete { Some(Listing::Tokens(own)) } else { listed }
     }
@@ -82,17 +84,20 @@ impl Dollars {
     /// Returns that price together with those of the other models that may do the request's work.
     pub(crate) fn prices(&self, model: impl Fn() -> String) -> Option<PriceList> {
         let own = self.price(&model)?;
-        let (file, provider) = (Arc::clone(&self.file), self.provider.clone());
+        let file = Arc::clone(&self.file);
+        let provider = self.provider.clone();
+
         let is_written = self.own.as_ref().is_some_and(|own| !own.is_empty());
         let model = self.names.first().cloned().unwrap_or_else(model);
-        let is_regional = || self.region.as_ref().is_some_and(|it| self.file.find_in_region(it, &model).is_some());
+        let is_regional =
+            || self.region.as_ref().is_some_and(|region| self.file.find_in_region(region, &model).is_some());
         let is_pinned = self.has_base_model || is_regional();
         Some(PriceList { own, model, is_written, is_pinned, file, provider })
     }
 
     /// Returns the provider's name for one of LiteLLM's own, such as `claude-opus-latest`, in a LiteLLM file.
     pub(crate) fn resolve(&self, model: &str) -> Option<&str> {
-        self.inherits.then(|| self.file.resolve(self.provider.as_deref(), model)).flatten()
+        if self.inherits { self.file.resolve(self.provider.as_deref(), model) } else { None }
     }
 
     /// Returns whether a dollar limit on this deployment is a configuration error.

@@ -80,8 +80,8 @@ pub struct XdsClient {
 
 impl Default for XdsClient {
     fn default() -> Self {
-        let (initial, max) = (Duration::from_millis(500), Duration::from_secs(30));
-        let backoff = Backoff { initial, max, factor: 2.0, jitter: false };
+        let backoff =
+            Backoff { initial: Duration::from_millis(500), max: Duration::from_secs(30), factor: 2.0, jitter: false };
         // 64 MiB is enough for about 100,000 rules.
         Self { metadata: Vec::new(), headers: HeaderMap::new(), max_message: 64 << 20, backoff }
     }

@@ -45,6 +45,7 @@ impl Fallbacks {
     pub(crate) fn set_rules(&mut self, written: &Value) -> bool {
         self.rules.clear();
         let Value::Array(items) = written else { return false };
+
         let mut is_complete = true;
         let mut for_any = Vec::new();
         for item in items {
@@ -57,7 +58,11 @@ impl Fallbacks {
                 target => for_any.push(target.clone()),
             }
         }
-        (for_any.is_empty() || self.add_default(&Value::Array(for_any))) && is_complete
+
+        if !for_any.is_empty() {
+            is_complete &= self.add_default(&Value::Array(for_any));
+        }
+        is_complete
     }
 
     /// Adds `default_fallbacks`, which take precedence over an earlier `*` rule. Returns false if anything was left
@@ -99,6 +104,7 @@ impl Fallbacks {
         let rule_of = |model: &str| self.own_rule(model).or_else(|| self.own_rule(self.aliases.get(model)?));
         // If a fallback has no rule of its own, continue with the rule of the requested model.
         let own = rule_of(model).or_else(|| rule_of(chain.first()?));
+
         for next in own.or_else(|| self.last_rule(|key| key == ANY)).unwrap_or_default() {
             if chain.len() <= MAX_CHAIN && !chain.contains(next) {
                 chain.push(next.clone());
@@ -112,6 +118,7 @@ impl Fallbacks {
         if let Some((_, targets)) = self.rules.iter().find(|(key, _)| key == model && key != ANY) {
             return Some(targets);
         }
+
         match model.split_once('/') {
             Some((provider, name)) => self.last_rule(|key| key == name && key != ANY && is_known(provider)),
             None => {

@@ -65,12 +65,17 @@ impl ForwardProxies {
         let all = variable("all_proxy", "ALL_PROXY");
         let http = variable("http_proxy", "HTTP_PROXY").or_else(|| all.clone());
         let https = variable("https_proxy", "HTTPS_PROXY").or(all);
-        let no_proxy = variable("no_proxy", "NO_PROXY").filter(|_| http.is_some() || https.is_some());
-        let [http, https] = [http, https].map(|found| found.map(|(name, value)| server(name, &value)));
+        let no_proxy = variable("no_proxy", "NO_PROXY");
+
+        // Without a proxy the list has no effect, so it is not parsed and its entries cause no warnings.
+        let no_proxy = match no_proxy {
+            Some((name, list)) if http.is_some() || https.is_some() => NoProxy::read(name, &list, warnings),
+            _ => NoProxy::default(),
+        };
         Self {
-            http,
-            https,
-            no_proxy: no_proxy.map(|(name, list)| NoProxy::read(name, &list, warnings)).unwrap_or_default(),
+            http: http.map(|(name, url)| server(name, &url)),
+            https: https.map(|(name, url)| server(name, &url)),
+            no_proxy,
             kubernetes_host: env("KUBERNETES_SERVICE_HOST").map(|host| canonical(&host)),
         }
     }
@@ -92,6 +97,7 @@ impl ForwardProxies {
         let Some(proxy) = (if is_https { &self.https } else { &self.http }) else {
             return Egress::Direct(if is_https { "HTTPS_PROXY is not set" } else { "HTTP_PROXY is not set" });
         };
+
         let host = canonical(to.host().unwrap_or_default());
         if let Some(reason) = local(&host) {
             return Egress::Direct(reason);
@@ -102,6 +108,7 @@ impl ForwardProxies {
         if self.no_proxy.contains(&host, to.port_u16().unwrap_or(if is_https { 443 } else { 80 })) {
             return Egress::Direct(self.no_proxy.variable);
         }
+
         match proxy {
             Ok(proxy) => Egress::Proxy(proxy),
             Err(problem) => Egress::Blocked(problem),
@@ -121,8 +128,13 @@ fn either_case(
     upper: &'static str,
     warnings: &mut Vec<String>,
 ) -> Option<(&'static str, String)> {
-    let [first, second] = [lower, upper]
-        .map(|name| env(name).map(|value| (name, value.trim().to_owned())).filter(|(_, value)| !value.is_empty()));
+    let read = |name: &'static str| {
+        let value = env(name)?.trim().to_owned();
+        (!value.is_empty()).then_some((name, value))
+    };
+    let first = read(lower);
+    let second = read(upper);
+
     if matches!((&first, &second), (Some((_, one)), Some((_, other))) if one != other) {
         warnings.push(format!("{upper} is ignored, because {lower} has another value. Give both the same value."));
     }
@@ -136,10 +148,12 @@ fn server(variable: &'static str, text: &str) -> Result<ProxyServer, String> {
     if scheme.starts_with("socks") {
         return Err(format!("{variable} names a SOCKS proxy, which is not supported"));
     }
+
     let url = match rest.rsplit_once('@') {
         Some((credentials, host)) => format!("{scheme}://{}@{host}", utf8_percent_encode(credentials, ESCAPED)),
         None => format!("{scheme}://{rest}"),
     };
+
     let found = Matcher::builder().all(url).build_lossy().intercept(&Uri::from_static("http://any.invalid/"));
     let found = found.filter(|found| has_valid_host_and_port(found.uri()));
     let found = found.ok_or_else(|| format!("{variable} is not a URL like http://user:password@proxy.example:3128"))?;
@@ -213,6 +227,7 @@ impl NoProxy {
                 )),
             }
         }
+
         let matcher = |list: Vec<String>| Matcher::builder().all("any.invalid").no(list.join(",")).build_lossy();
         let matchers = lists.into_iter().map(|(port, list)| (port, matcher(list))).collect();
         Self { variable, text: Some(Secret::new(text)), matchers: Arc::new(matchers) }
@@ -230,13 +245,17 @@ impl NoProxy {
 fn entry(written: &str) -> Option<(String, Option<u16>)> {
     let text = written.split_once("://").map_or(written, |(_, rest)| rest).trim_end_matches('/');
     if let Some((address, bits)) = text.split_once('/') {
-        let (address, bits): (IpAddr, u8) = (address.trim_matches(['[', ']']).parse().ok()?, bits.parse().ok()?);
-        return (bits <= if address.is_ipv4() { 32 } else { 128 }).then(|| (format!("{address}/{bits}"), None));
+        let address: IpAddr = address.trim_matches(['[', ']']).parse().ok()?;
+        let bits: u8 = bits.parse().ok()?;
+        let max_bits = if address.is_ipv4() { 32 } else { 128 };
+        return (bits <= max_bits).then(|| (format!("{address}/{bits}"), None));
     }
+
     let (host, port) = match text.rsplit_once(':') {
         Some((host, port)) if host.ends_with(']') || !host.contains(':') => (host, Some(port.parse().ok()?)),
         _ => (text, None),
     };
+
     if host == "*" {
         // hyper-util's `*` matches names only.
         return Some(("*,0.0.0.0/0,::/0".to_owned(), port));
@@ -248,6 +267,7 @@ fn entry(written: &str) -> Option<(String, Option<u16>)> {
         address.get_mut(..octets.len())?.copy_from_slice(&octets);
         return Some((format!("{}/{}", IpAddr::from(address), octets.len() * 8), port));
     }
+
     let host = canonical(host.trim_start_matches('*'));
     is_host(&host).then_some((host, port))
 }

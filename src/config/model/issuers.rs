@@ -102,12 +102,16 @@ impl Issuer {
             KeySource::File(path) => path.display().to_string(),
         };
         let labels: Vec<&str> = self.labels().collect();
-        let (name, audiences) = (&self.name, self.audiences.join(", "));
+        let name = &self.name;
+        let audiences = self.audiences.join(", ");
         format!("  issuer {name}: audiences {audiences}; labels {}; keys from {keys}", labels.join(", "))
     }
 
     /// Returns warnings about an issuer that admits everyone, and about each of its files that cannot be read now.
     pub(crate) fn warnings(&self, callers_file: &Path) -> Vec<String> {
+        let file = callers_file.display();
+        let name = &self.name;
+
         let files = match &self.keys {
             KeySource::Discovery(at) | KeySource::Uri(at) => {
                 vec![("ca_file", at.ca_file.as_ref()), ("token_file", at.token_file.as_ref())]
@@ -116,16 +120,16 @@ impl Issuer {
         };
         let warning = |(field, path): (&str, Option<&PathBuf>)| {
             let error = secret_files::read(path?).err()?;
-            let (file, name) = (callers_file.display(), &self.name);
             Some(format!(
                 "{file}: {field} of the issuer {name}: {error}. Its signing keys cannot be loaded without it."
             ))
         };
+
         let host = self.name.trim_start_matches("https://").trim_end_matches('/');
         let open = PUBLIC.iter().find(|(public, _)| *public == host && self.require.is_empty()).map(|(_, claim)| {
-            let (file, name) = (callers_file.display(), &self.name);
             format!("{file}: anyone can get a JWT from {name}, and is admitted. Add require: {{ {claim}: YOURS }}.")
         });
+
         files.into_iter().filter_map(warning).chain(open).collect()
     }
 }

@@ -39,9 +39,9 @@ const PREFIXES: &[(&str, &[&str])] = &[
 /// The provider of each public host in providers.txt. Where several names share a host, the first counts.
 static HOSTS: LazyLock<BTreeMap<&str, &str>> = LazyLock::new(|| {
     let mut hosts = BTreeMap::new();
-    for it in provider::all() {
-        if let Some(host) = it.base.and_then(|base| base.strip_prefix("https://")?.split('/').next()) {
-            hosts.entry(host).or_insert(it.name);
+    for provider in provider::all() {
+        if let Some(host) = provider.base.and_then(|base| base.strip_prefix("https://")?.split('/').next()) {
+            hosts.entry(host).or_insert(provider.name);
         }
     }
     hosts
@@ -56,14 +56,20 @@ pub(crate) fn key_issuer(key: &[u8]) -> Option<&'static str> {
 fn by_host(upstream: &Uri) -> Option<&'static str> {
     let host = upstream.host()?.trim_end_matches('.').to_ascii_lowercase();
     let domains = std::iter::successors(Some(host.as_str()), |name| Some(name.split_once('.')?.1));
-    domains.into_iter().find_map(|domain| match domain {
-        _ if domain.ends_with(".googleapis.com") => Some("google"),
-        _ if ["openai.azure.", "services.ai.azure.", "cognitiveservices.azure."]
-            .iter()
-            .any(|it| domain.starts_with(it)) =>
-        {
-            Some("azure")
-        }
+    domains.into_iter().find_map(|domain| by_domain(domain, &host))
+}
+
+/// Returns the provider of `domain`, which is `host` or one of its parent domains.
+fn by_domain(domain: &str, host: &str) -> Option<&'static str> {
+    const AZURE_PREFIXES: [&str; 3] = ["openai.azure.", "services.ai.azure.", "cognitiveservices.azure."];
+    if domain.ends_with(".googleapis.com") {
+        return Some("google");
+    }
+    if AZURE_PREFIXES.iter().any(|prefix| domain.starts_with(prefix)) {
+        return Some("azure");
+    }
+
+    match domain {
         "ai.azure.com" | "api.cognitive.microsoft.com" => Some("azure"),
         "amazonaws.com" | "api.aws" if host.contains("bedrock-runtime") || host.contains("bedrock-mantle") => {
             Some("bedrock")
@@ -75,7 +81,7 @@ fn by_host(upstream: &Uri) -> Option<&'static str> {
         "models.github.ai" | "githubcopilot.com" => Some("github"),
         "minimaxi.com" | "minimax.cn" => Some("minimax"),
         _ => HOSTS.get(domain).copied(),
-    })
+    }
 }
 
 /// The host decides if it is known, because `provider` may only name a way of counting.
@@ -99,11 +105,15 @@ fn address(upstream: &Uri) -> (Option<String>, u16) {
 
 impl OriginProviders {
     pub(crate) fn of<'a>(deployments: impl Iterator<Item = &'a Deployment>) -> Self {
-        let (mut known, mut relays) = (BTreeMap::<_, BTreeSet<_>>::new(), BTreeSet::new());
-        for it in deployments {
-            known.entry(address(&it.upstream)).or_default().extend(provider_of(it));
-            relays.extend(it.access.takes_any_key.then(|| address(&it.upstream)));
+        let mut known = BTreeMap::<_, BTreeSet<_>>::new();
+        let mut relays = BTreeSet::new();
+        for deployment in deployments {
+            known.entry(address(&deployment.upstream)).or_default().extend(provider_of(deployment));
+            if deployment.access.takes_any_key {
+                relays.insert(address(&deployment.upstream));
+            }
         }
+
         known.retain(|origin, _| !relays.contains(origin));
         Self(known)
     }

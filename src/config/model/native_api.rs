@@ -17,14 +17,17 @@ const OPENAI_ON_VERTEX: &str = "/endpoints/openapi";
 impl Deployment {
     /// Returns the native API that the provider or the URL shows the upstream to have.
     pub(super) fn native_api(&self) -> Option<NativeApi> {
-        let (host, path) = (self.upstream.host().unwrap_or_default(), self.upstream.path().trim_end_matches('/'));
+        let host = self.upstream.host().unwrap_or_default();
+        let path = self.upstream.path().trim_end_matches('/');
         let is = |provider| self.access.provider.as_deref() == Some(provider) || self.provider.name == provider;
+
         if is("bedrock") || host.contains("bedrock-runtime") {
             return Some(NativeApi::Bedrock);
         }
         if path.ends_with(CLAUDE_ON_VERTEX) {
             return Some(NativeApi::ClaudeOnVertex);
         }
+
         let is_google = is("gemini")
             || self.is_vertex()
             || is("vertex")
@@ -67,7 +70,9 @@ impl Deployment {
         if let Some(operation) = Operation::of(path) {
             return self.serves_native(operation.api());
         }
-        let (host, base) = (self.upstream.host().unwrap_or_default(), self.upstream.path().trim_end_matches('/'));
+
+        let host = self.upstream.host().unwrap_or_default();
+        let base = self.upstream.path().trim_end_matches('/');
         let lacks_path = match base {
             "" => host.ends_with(".googleapis.com") || host.starts_with("bedrock-runtime"),
             // Google also serves its OpenAI-compatible API without `/openai`.
@@ -79,7 +84,7 @@ impl Deployment {
 
     pub(crate) fn serves_native(&self, api: NativeApi) -> bool {
         let is_unknown = self.provider == Profile::none()
-            && self.access.provider.as_ref().is_none_or(|it| it == "litellm_proxy")
+            && self.access.provider.as_ref().is_none_or(|provider| provider == "litellm_proxy")
             && !matches!(self.upstream.host(), Some("api.openai.com" | "api.anthropic.com"));
         let has_any_publisher =
             || self.access.wildcard.is_some() && self.is_vertex() && api == NativeApi::ClaudeOnVertex;
@@ -97,6 +102,7 @@ impl Deployment {
         if api == NativeApi::Bedrock {
             return without(&["/openai/v1", "/anthropic/v1", "/v1"]).to_owned();
         }
+
         let publisher = if api == NativeApi::Gemini { GEMINI_ON_VERTEX } else { "/publishers/anthropic" };
         match without(&["/openai", OPENAI_ON_VERTEX, "/models"]) {
             "" => "/v1beta".to_owned(),
@@ -114,9 +120,11 @@ impl Deployment {
             Some(NativeApi::Bedrock) => "Bedrock's",
             Some(NativeApi::ClaudeOnVertex) => "Vertex AI's",
         };
-        match self.has_anthropic_api() || self.has_openai_path() {
-            true => format!("{compatible} and {native} APIs"),
-            false => format!("{native} API"),
+
+        if self.has_anthropic_api() || self.has_openai_path() {
+            format!("{compatible} and {native} APIs")
+        } else {
+            format!("{native} API")
         }
     }
 }
@@ -127,16 +135,26 @@ fn is_location(path: &str) -> bool {
 
 /// Returns the part `/VERSION/projects/PROJECT/locations/LOCATION` of a path.
 fn location_in(path: &str) -> Option<&str> {
-    let rest = &path[path[..path.find("/projects/")?].rfind('/')?..];
-    Some(&rest[..rest.match_indices('/').nth(5)?.0]).filter(|part| is_location(part) && !part.contains('%'))
+    let projects = path.find("/projects/")?;
+    let start = path[..projects].rfind('/')?;
+    let rest = &path[start..];
+    let (end, _) = rest.match_indices('/').nth(5)?;
+
+    let part = &rest[..end];
+    (is_location(part) && !part.contains('%')).then_some(part)
 }
 
 /// Returns a line for each set of APIs with the models that it reaches, if any deployment has a native API.
 pub(in crate::config) fn describe(all: &[Arc<Deployment>]) -> Vec<String> {
-    let mut models = BTreeMap::<_, BTreeSet<&str>>::new();
-    if all.iter().any(|it| it.native_api().is_some()) {
-        all.iter().for_each(|it| _ = models.entry(it.describe_apis()).or_default().insert(&it.model));
+    if all.iter().all(|deployment| deployment.native_api().is_none()) {
+        return Vec::new();
     }
+
+    let mut models = BTreeMap::<_, BTreeSet<&str>>::new();
+    for deployment in all {
+        models.entry(deployment.describe_apis()).or_default().insert(&deployment.model);
+    }
+
     models
         .into_iter()
         .map(|(apis, models)| format!("  reached through {apis}: {}", Vec::from_iter(models).join(", ")))

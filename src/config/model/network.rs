@@ -48,8 +48,15 @@ impl Network {
 
     /// Returns one line for each host that says how it is reached, or nothing if no proxy variable is set.
     pub(crate) fn describe<'a>(&self, upstreams: impl Iterator<Item = &'a Uri>) -> BTreeSet<String> {
+        if !self.proxies.is_set() {
+            return BTreeSet::new();
+        }
+        if self.is_direct {
+            let line = |upstream| format!("{} is reached directly (proxy variables are off)", origin(upstream));
+            return upstreams.map(line).collect();
+        }
+
         let line = |upstream| match self.proxies.egress(upstream) {
-            _ if self.is_direct => Some(format!("{} is reached directly (proxy variables are off)", origin(upstream))),
             Egress::Direct(reason) => {
                 let ignored = self.proxies.variable(upstream).map(|name| format!(", so {name} does not apply"));
                 Some(format!("{} is reached directly ({reason}){}", origin(upstream), ignored.unwrap_or_default()))
@@ -57,7 +64,7 @@ impl Network {
             Egress::Proxy(proxy) => Some(format!("{} is reached through the proxy {proxy}", origin(upstream))),
             Egress::Blocked(_) => None,
         };
-        upstreams.filter(|_| self.proxies.is_set()).filter_map(line).collect()
+        upstreams.filter_map(line).collect()
     }
 
     /// Returns one warning for each host whose proxy is unusable.
@@ -109,7 +116,8 @@ impl TlsFiles {
 
     pub(in crate::config) fn client(
         &mut self,
-        [chain, key]: [&str; 2],
+        chain: &str,
+        key: &str,
         watch: Watch<'_>,
     ) -> Result<Arc<CertifiedKey>, FileError> {
         let pair = Pair { certificate: chain.into(), key: key.into() };
@@ -126,6 +134,7 @@ fn read(path: &str, watch: Watch<'_>) -> Result<Vec<u8>, FileError> {
     if path.contains("-----BEGIN") {
         return Err(FileError::unusable(Path::new("the value"), "is PEM text. Save it in a file, and name that file"));
     }
+
     watch.push((path.into(), secret_files::stamp_of(Path::new(path))));
     secret_files::read(Path::new(path))
 }

@@ -69,10 +69,12 @@ pub(in crate::config) fn rejects_max_tokens(model: &str) -> bool {
 /// Returns the body of a request to `path` with one default added.
 pub(in crate::config) fn with_default(body: Bytes, path: &str, name: &str, json: &str) -> Bytes {
     let set = |name: &str, json: &str| with_unset(&body, [(name, json)].into_iter());
+
     // An unknown parameter is specific to this upstream, so it is sent to every endpoint.
     let Some(&(name, endpoints)) = DEFAULTABLE_PARAMETERS.iter().find(|(known, _)| *known == name) else {
         return set(name, json);
     };
+
     let endpoint = match path {
         "/chat/completions" => "chat",
         "/completions" => "completions",
@@ -85,53 +87,68 @@ pub(in crate::config) fn with_default(body: Bytes, path: &str, name: &str, json:
             Some(Operation::GenerateContent | Operation::StreamGenerateContent) => "gemini",
             Some(Operation::Converse | Operation::ConverseStream) => "converse",
             Some(Operation::CreateInteraction) => "interactions",
-            Some(it) if it.has_anthropic_bodies() && field(&body, "anthropic_version").is_some() => "messages",
+            Some(operation) if operation.has_anthropic_bodies() && field(&body, "anthropic_version").is_some() => {
+                "messages"
+            }
             _ => return body,
         },
     };
+
     let value = || serde_json::from_str::<Value>(json).unwrap_or_default();
     let is_cap = CAPS.contains(&name);
     let has_chat_tools =
         || COUNTED.contains(&name) && (value()["function"].is_object() || value()[0]["function"].is_object());
+
     if let Some([outer, inner]) = native_field(name, endpoint) {
         // Google also accepts names in snake case.
         let outer = if field(&body, "generation_config").is_some() { "generation_config" } else { outer };
-        let written: Map<_, _> = field(&body, outer).and_then(|it| serde_json::from_str(&it).ok()).unwrap_or_default();
+        let written: Map<_, _> =
+            field(&body, outer).and_then(|object| serde_json::from_str(&object).ok()).unwrap_or_default();
         let is_set = written.keys().any(|name| name.replace('_', "").eq_ignore_ascii_case(&inner.replace('_', "")));
         let value = if name == "stop" && value().is_string() { vec![value()].into() } else { value() };
-        return if is_set { body } else { with_nested(body, [outer, inner], value) };
+        return if is_set { body } else { with_nested(body, outer, inner, value) };
     }
-    match (name, endpoint) {
-        _ if is_cap && CAPS.iter().any(|cap| field(&body, cap).is_some()) => body,
-        (_, "responses") if is_cap => set("max_output_tokens", json),
-        (_, "chat")
-            if name == CAPS[1] || (is_cap && field(&body, "model").is_some_and(|it| rejects_max_tokens(&it))) =>
-        {
-            set("max_completion_tokens", json)
+
+    if is_cap {
+        if CAPS.iter().any(|cap| field(&body, cap).is_some()) {
+            return body;
         }
-        _ if is_cap => set("max_tokens", json),
+        let needs_new_name =
+            || name == "max_completion_tokens" || field(&body, "model").is_some_and(|model| rejects_max_tokens(&model));
+        let cap = match endpoint {
+            "responses" => "max_output_tokens",
+            "chat" if needs_new_name() => "max_completion_tokens",
+            _ => "max_tokens",
+        };
+        return set(cap, json);
+    }
+
+    match (name, endpoint) {
         ("reasoning_effort", "responses") if value().is_object() => set("reasoning", json),
-        ("reasoning_effort", "responses") => with_nested(body, ["reasoning", "effort"], value()),
-        ("verbosity", "responses") => with_nested(body, ["text", "verbosity"], value()),
+        ("reasoning_effort", "responses") => with_nested(body, "reasoning", "effort", value()),
+        ("verbosity", "responses") => with_nested(body, "text", "verbosity", value()),
         ("response_format", "responses") => {
             let mut format = value()["json_schema"].as_object().cloned().unwrap_or_default();
             format.insert("type".into(), value()["type"].clone());
-            with_nested(body, ["text", "format"], format.into())
+            with_nested(body, "text", "format", format.into())
         }
         ("stop", "messages") if value().is_string() => set("stop_sequences", &format!("[{json}]")),
         ("stop", "messages") => set("stop_sequences", json),
-        _ if endpoints.contains(&endpoint) && (endpoint == "chat" || !has_chat_tools()) => set(name, json),
         _ => {
-            static LOGGED: Mutex<BTreeSet<[&str; 2]>> = Mutex::new(BTreeSet::new());
-            if LOGGED.lock().ignore_poison().insert([name, endpoint]) {
-                tracing::warn!(
-                    parameter = name,
-                    path,
-                    "an entry's parameter is not sent, because this endpoint lacks it"
-                );
+            if endpoints.contains(&endpoint) && (endpoint == "chat" || !has_chat_tools()) {
+                return set(name, json);
             }
+            warn_once(name, endpoint, path);
             body
         }
+    }
+}
+
+/// Logs that a parameter is not sent, once for each parameter and endpoint.
+fn warn_once(name: &'static str, endpoint: &'static str, path: &str) {
+    static LOGGED: Mutex<BTreeSet<[&str; 2]>> = Mutex::new(BTreeSet::new());
+    if LOGGED.lock().ignore_poison().insert([name, endpoint]) {
+        tracing::warn!(parameter = name, path, "an entry's parameter is not sent, because this endpoint lacks it");
     }
 }
 
@@ -143,8 +160,11 @@ fn native_field(name: &'static str, endpoint: &str) -> Option<[&'static str; 2]>
         "converse" => ("inferenceConfig", "maxTokens"),
         _ => return None,
     };
+    if CAPS.contains(&name) {
+        return Some([outer, cap]);
+    }
+
     match (name, endpoint) {
-        _ if CAPS.contains(&name) => Some([outer, cap]),
         ("temperature", _) | ("seed", "gemini") | ("seed" | "top_p", "interactions") => Some([outer, name]),
         ("stop", "interactions") => Some([outer, "stop_sequences"]),
         ("top_p", _) => Some([outer, "topP"]),
@@ -156,12 +176,13 @@ fn native_field(name: &'static str, endpoint: &str) -> Option<[&'static str; 2]>
 }
 
 /// Sets a field of a nested object, unless it is set.
-fn with_nested(body: Bytes, [outer, inner]: [&str; 2], value: Value) -> Bytes {
+fn with_nested(body: Bytes, outer: &str, inner: &str, value: Value) -> Bytes {
     let written = field(&body, outer).unwrap_or_else(|| "{}".into());
     // The caller's text is kept, because the order of a schema's fields matters to the model.
     if serde_json::from_str::<Map<String, Value>>(&written).is_err() {
         return body;
     }
+
     let object = with_unset(&written.into(), [(inner, &*value.to_string())].into_iter());
     with_unset(&without(&body, outer).unwrap_or(body), [(outer, &*String::from_utf8_lossy(&object))].into_iter())
 }

@@ -49,6 +49,7 @@ impl Wildcard {
         for segment in segments(&self.name, requested)? {
             upstream = upstream.replacen('*', segment, 1);
         }
+
         let Some(meant) = &self.provider else { return Some(upstream) };
         let (provider, model) = provider_of(None, &upstream, None).ok()?;
         (provider == *meant).then_some(model)
@@ -62,6 +63,7 @@ impl Wildcard {
         if !self.upstream.contains('*') {
             return Some(self.name.clone());
         }
+
         let prefixed = with_provider(requested);
         let segments = segments(&self.name, requested).or_else(|| segments(&self.name, prefixed.as_deref()?))?;
         Some(segments.into_iter().fold(self.name.clone(), |name, segment| name.replacen('*', segment, 1)))
@@ -117,6 +119,7 @@ fn segments<'a>(pattern: &str, name: &'a str) -> Option<Vec<&'a str>> {
     let mut parts = pattern.split('*');
     let first = parts.next()?;
     let rest = name.strip_prefix(first)?;
+
     let mut end = rest.len();
     let mut found = Vec::new();
     // Search from the end, so that each literal part matches as late as possible.
@@ -125,18 +128,14 @@ fn segments<'a>(pattern: &str, name: &'a str) -> Option<Vec<&'a str>> {
         found.push((at, part.len()));
         end = at;
     }
+
+    let mut segments = Vec::with_capacity(found.len());
     let mut from = 0;
-    Some(
-        found
-            .into_iter()
-            .rev()
-            .map(|(at, length)| {
-                let segment = &rest[from..at];
-                from = at + length;
-                segment
-            })
-            .collect(),
-    )
+    for (at, length) in found.into_iter().rev() {
+        segments.push(&rest[from..at]);
+        from = at + length;
+    }
+    Some(segments)
 }
 
 #[cfg(test)]

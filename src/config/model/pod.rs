@@ -52,10 +52,10 @@ pub struct Config {
 impl Config {
     /// Returns the values of the settings that a preset covers.
     pub(crate) fn choices(&self) -> Choices {
-        let deployments = self.deployments.iter().filter(|it| it.access.alias_of.is_none());
+        let deployments = self.deployments.iter().filter(|deployment| deployment.access.alias_of.is_none());
         Choices {
             overruns: Some(self.proxy.overruns()),
-            reserves: deployments.map(|it| (it.id.clone(), it.reserve)).collect(),
+            reserves: deployments.map(|deployment| (deployment.id.clone(), deployment.reserve)).collect(),
             ..self.gossip.choices()
         }
     }

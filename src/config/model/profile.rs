@@ -18,9 +18,11 @@ fn matching_profile(deployment: &Deployment) -> Option<&'static Profile> {
     let counts_by_itself =
         deployment.names_provider || deployment.counting != Counting::default() || deployment.cached_input.is_some();
     let is_limited = deployment.quotas.iter().any(|quota| quota.amount() < Quota::MAX_AMOUNT);
-    Profile::all()
-        .iter()
-        .find(|profile| is_limited && !counts_by_itself && profile.hosts.iter().any(|known| host_matches(&host, known)))
+    if !is_limited || counts_by_itself {
+        return None;
+    }
+
+    Profile::all().iter().find(|profile| profile.hosts.iter().any(|known| host_matches(&host, known)))
 }
 
 /// Returns whether `host` equals `known`, is a subdomain of it, or has it as its first label.
@@ -39,11 +41,13 @@ fn describe_effects(profile: &Profile, output: u64) -> String {
             Some("a request is charged the larger of its prompt and max_tokens, regardless of actual usage")
         }
     };
+
     let refills = profile.refills.then_some("limits without a `kind` refill continuously");
     let cached = profile.cached_input.map(|_| "tokens read from the cache are free");
     let output = (output > 1).then(|| format!("output tokens count {output}x"));
     let paired =
         profile.pairs_buckets().then_some("per-minute limits without a `kind` are also enforced as token buckets");
+
     let effects = [refills, paired, counts, cached].into_iter().flatten().map(str::to_owned);
     effects.chain(output).collect::<Vec<_>>().join("; ")
 }
@@ -56,16 +60,19 @@ pub(crate) fn missing<'a>(deployments: impl Iterator<Item = &'a Deployment>) -> 
             let is_litellms = deployment.access.provider.is_some();
             let model = deployment.upstream_model.as_deref().unwrap_or(&deployment.model);
             let output = profile.output_weight([model]).unwrap_or(profile.counting.output);
-            missing.entry((is_litellms, profile.name, output)).or_insert((profile, Vec::new())).1.push(&deployment.id);
+            let (_, ids) = missing.entry((is_litellms, profile.name, output)).or_insert((profile, Vec::new()));
+            ids.push(&deployment.id);
         }
     }
+
     let lines = missing.into_iter().map(|((is_litellms, name, output), (profile, ids))| {
         let more = ids.len().saturating_sub(MAX_LISTED);
         let more = if more > 0 { format!(" and {more} more") } else { String::new() };
         let ids = ids[..ids.len().min(MAX_LISTED)].join(", ");
-        let field = match is_litellms {
-            true => format!("model_info: {{ quotum: {{ provider: {name} }} }}"),
-            false => format!("provider: {name}"),
+        let field = if is_litellms {
+            format!("model_info: {{ quotum: {{ provider: {name} }} }}")
+        } else {
+            format!("provider: {name}")
         };
         format!(
             "  hint: set `{field}` on {ids}{more} to count usage as the provider does: {}",

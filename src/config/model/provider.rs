@@ -30,6 +30,7 @@ pub(in crate::config) fn all() -> impl Iterator<Item = Provider> {
         let mut words = line.split_whitespace();
         let name = words.next().unwrap_or_default();
         let mut provider = Provider { name, base: words.next().filter(|base| *base != "-"), ..Provider::default() };
+
         for (column, value) in words.filter_map(|word| word.split_once('=')) {
             match column {
                 "key" => provider.keys = value.split(',').collect(),
@@ -143,6 +144,7 @@ pub(in crate::config) fn of_model(name: &str) -> Option<&'static str> {
     if name.contains('.') && name.split('.').take(2).any(|part| ON_BEDROCK.contains(&part)) {
         return Some("bedrock");
     }
+
     let is_member =
         |part: &str| MEMBERS.contains(&part) || part.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
     let is_openais = name == "chatgpt-4o-latest"
@@ -182,26 +184,24 @@ pub(in crate::config) fn provider_of(
         (None, Some((first, model))) if is_known(first) => (first, model),
         (None, _) => {
             let found = base.and_then(by_url).map(|provider| provider.name);
-            match found.or_else(|| of_model(named)) {
-                Some(provider) => (provider, named),
-                None if parts.is_some() => {
-                    let (first, model) = parts.unwrap_or_default();
-                    // Without an api_base, the key would be sent to OpenAI.
-                    let write = match base {
-                        Some(_) => format!("openai/{named}"),
-                        None => format!("openai/{model} and set api_base"),
-                    };
-                    return Err(Some(format!(
-                        "{first} is not a supported provider. If its API is OpenAI-compatible, write {write}"
-                    )));
-                }
-                None => {
-                    return Err(Some(format!(
-                        "`{named}` names no provider. Write provider/{named}, such as openai/{named}"
-                    )));
-                }
-            }
+            let provider = found.or_else(|| of_model(named)).ok_or_else(|| Some(unknown_provider(named, base)))?;
+            (provider, named)
         }
     };
+
     Ok((provider.to_owned(), model.to_owned()))
+}
+
+/// Returns the message for a model name from which no provider can be inferred.
+fn unknown_provider(named: &str, base: Option<&str>) -> String {
+    let Some((first, model)) = named.split_once('/') else {
+        return format!("`{named}` names no provider. Write provider/{named}, such as openai/{named}");
+    };
+
+    // Without an api_base, the key would be sent to OpenAI.
+    let write = match base {
+        Some(_) => format!("openai/{named}"),
+        None => format!("openai/{model} and set api_base"),
+    };
+    format!("{first} is not a supported provider. If its API is OpenAI-compatible, write {write}")
 }

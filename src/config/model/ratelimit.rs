@@ -223,7 +223,8 @@ pub const VARIABLES: &[Group] = &[
 /// Returns a variable's value, unless it is empty or one of Kubernetes' service links.
 pub(in crate::config) fn value(env: Environment<'_>, name: &str) -> Option<String> {
     // For a Service named `grpc` or `statsd`, Kubernetes sets GRPC_PORT or STATSD_PORT to `tcp://10.0.0.1:8081`.
-    let is_link = |text: &str| name.ends_with("_PORT") && ["tcp://", "udp://"].iter().any(|it| text.starts_with(it));
+    let is_link =
+        |text: &str| name.ends_with("_PORT") && ["tcp://", "udp://"].iter().any(|scheme| text.starts_with(scheme));
     env(name).filter(|text| !text.is_empty() && !is_link(text))
 }
 

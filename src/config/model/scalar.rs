@@ -60,6 +60,7 @@ pub(crate) fn placeholder(key: &str) -> Option<String> {
         let (_, name) = key.strip_prefix("os.")?.split_once(['/', '[', '('])?;
         Some(name.trim_matches(QUOTES))
     })?;
+
     let name = name.trim().trim_start_matches("env.").split([':', '-']).next().unwrap_or_default();
     let is_name = !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
     is_name.then(|| format!("would be sent literally. To read an environment variable, write os.environ/{name}"))
@@ -76,6 +77,7 @@ pub fn size(text: &str) -> Result<usize, String> {
         "GiB" => 30,
         _ => return Err(size_error(text)),
     };
+
     let bytes = number.checked_mul(1 << shift).and_then(|bytes| usize::try_from(bytes).ok());
     bytes.filter(|bytes| *bytes > 0).ok_or_else(|| format!("`{text}` is zero or too large"))
 }

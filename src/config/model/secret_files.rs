@@ -58,6 +58,7 @@ impl Pair {
             }
             _ => FileError::unusable(&self.key, "is not valid PEM"),
         })?;
+
         #[allow(deprecated)] // ring has no post-quantum key exchange, but builds with only a C compiler.
         let provider = rustls::crypto::ring::default_provider();
         let certified = CertifiedKey::from_der(chain, key, &provider).map_err(|error| match error {
@@ -78,11 +79,16 @@ impl Pair {
     /// `openssl x509 -req` makes X.509 version 1 certificates, which most servers accept from clients. webpki cannot
     /// parse those, so their key is not compared with them.
     pub(crate) fn parse_client(&self, files: &[Vec<u8>; 2]) -> Result<Arc<CertifiedKey>, FileError> {
+        let [certificate, key] = files;
         let version_1 = || {
-            let chain = certificates(&self.certificate, &files[0]).ok()?;
+            let chain = certificates(&self.certificate, certificate).ok()?;
             let error = rustls::server::ParsedCertificate::try_from(chain.first()?).err()?;
-            let key = rustls::crypto::ring::sign::any_supported_type(&PrivateKeyDer::from_pem_slice(&files[1]).ok()?);
-            let key = key.ok().filter(|_| is_webpki(&error, &webpki::Error::UnsupportedCertVersion))?;
+            if !is_webpki(&error, &webpki::Error::UnsupportedCertVersion) {
+                return None;
+            }
+
+            let key = PrivateKeyDer::from_pem_slice(key).ok()?;
+            let key = rustls::crypto::ring::sign::any_supported_type(&key).ok()?;
             Some(Arc::new(CertifiedKey::new(chain, key)))
         };
         self.parse(files).or_else(|error| version_1().ok_or(error))
@@ -128,6 +134,7 @@ pub(crate) fn credentials(path: &Path, bytes: &[u8]) -> Result<Vec<Secret>, File
     let text = text(path, bytes.to_vec())?;
     let lines = text.split(['\n', '\r']).map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
     let credentials: Vec<Secret> = lines.map(Secret::new).collect();
+
     if credentials.is_empty() {
         return Err(FileError::unusable(path, "holds no credential. Write one per line"));
     }

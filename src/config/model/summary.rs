@@ -39,7 +39,11 @@ const CAUSES: [(&str, &str); 20] = [
 pub(crate) fn of(problems: &[Problem]) -> String {
     let line = |problem: &Problem| format!("{}: {}: {}", problem.place, problem.field, cause(problem));
     let mut lines: Vec<String> = problems.iter().take(MAX_PROBLEMS).map(line).collect();
-    if let (Some(last), more @ 1..) = (lines.last_mut(), problems.len().saturating_sub(MAX_PROBLEMS)) {
+
+    let more = problems.len().saturating_sub(MAX_PROBLEMS);
+    if more > 0
+        && let Some(last) = lines.last_mut()
+    {
         last.push_str(&format!(" (and {more} more)"));
     }
     lines.join("\n")
@@ -57,6 +61,7 @@ fn cause(problem: &Problem) -> &str {
     if field == "include" || (field == "litellm_config" && problem.unreadable) {
         return &problem.message;
     }
+
     match CAUSES.iter().find(|(part, _)| problem.message.contains(part)) {
         Some((_, cause)) => cause,
         None if field == "(the file)" => "not a valid YAML mapping",

@@ -39,6 +39,7 @@ pub(super) fn access(
 ) -> Arc<Access> {
     let plain = Access::from_url(upstream);
     let Some(written) = written else { return plain };
+
     let field = format!("{field}.auth");
     let (method, value) = match &written.value {
         Tree::Text(method) => (method.as_str(), &Tree::Nothing),
@@ -48,22 +49,28 @@ pub(super) fn access(
     if method == "api_key" && matches!(value, Tree::Nothing) {
         return plain;
     }
+
     let mut access = Access::clone(&plain);
     match apply(check, method, value, upstream, &field, &mut access) {
         Err(message) => check.problem(written.referenced, field, message),
         Ok(()) if has_api_key => check.problem(written.referenced, field, "conflicts with api_key. Remove one of them"),
         Ok(()) => {}
     }
+
     Arc::new(access)
 }
 
 /// Reports the deployments with `auth: passthrough` that a request could reach with a credential for another origin,
 /// or for another deployment's account.
 pub(super) fn check_passthrough(check: &mut Check<'_>, all: &[Deployment]) {
-    let passing: Vec<&Deployment> = all.iter().filter(|it| it.access.is_passthrough).collect();
+    let passing: Vec<&Deployment> = all.iter().filter(|deployment| deployment.access.is_passthrough).collect();
     for to in passing.iter() {
-        let origin_of = |model: &str| passing.iter().find(|it| it.model == model).map(|it| origin(&it.upstream));
-        let mut sources = all.iter().filter(|it| it.model == to.model || it.failing.fallbacks.contains(&to.model));
+        let origin_of = |model: &str| {
+            let first = passing.iter().find(|other| other.model == model)?;
+            Some(origin(&first.upstream))
+        };
+        let mut sources =
+            all.iter().filter(|other| other.model == to.model || other.failing.fallbacks.contains(&to.model));
         if let Some(from) = sources.find(|from| origin_of(&from.model) != Some(origin(&to.upstream))) {
             let message = format!(
                 "`{}` has auth: passthrough, but requests for `{}` bring a credential for another origin. Give it a \
@@ -73,11 +80,14 @@ pub(super) fn check_passthrough(check: &mut Check<'_>, all: &[Deployment]) {
             check.problem(Location::UNKNOWN, "deployments", message);
         }
     }
+
     let mut by_target = BTreeMap::new();
-    for it in passing.iter().filter(|it| it.access.alias_of.is_none()) {
-        let upstream_model = it.upstream_model.as_ref().unwrap_or(&it.model);
-        let target = (&it.model, upstream_model, it.upstream.path().trim_end_matches('/'));
-        if let Some(first) = by_target.insert(target, it).filter(|first| first.limit_name() != it.limit_name()) {
+    for deployment in passing.iter().filter(|deployment| deployment.access.alias_of.is_none()) {
+        let upstream_model = deployment.upstream_model.as_ref().unwrap_or(&deployment.model);
+        let target = (&deployment.model, upstream_model, deployment.upstream.path().trim_end_matches('/'));
+        if let Some(first) = by_target.insert(target, deployment)
+            && first.limit_name() != deployment.limit_name()
+        {
             check.warnings.push(format!(
                 "{}: `{}` and `{}` have auth: passthrough and the same model, so quotum cannot tell their accounts \
                  apart, and one key can use both limits. Give each its own `api_key`. Or give each its own `model` \
@@ -85,7 +95,7 @@ pub(super) fn check_passthrough(check: &mut Check<'_>, all: &[Deployment]) {
                  .../v1/deployments/MODEL.",
                 check.place(Location::UNKNOWN),
                 first.id,
-                it.id
+                deployment.id
             ));
         }
     }
@@ -106,6 +116,7 @@ pub(super) fn secret(check: &mut Check<'_>, key: &Spanned<Secret>, field: String
         },
         None => key.value.clone(),
     };
+
     if secret.reveal().is_empty() || HeaderValue::from_str(secret.reveal()).is_err() {
         check.problem(key.referenced, field, "is empty or contains characters that are not allowed in a header");
         return None;
@@ -114,6 +125,7 @@ pub(super) fn secret(check: &mut Check<'_>, key: &Spanned<Secret>, field: String
         check.problem(key.referenced, field, message);
         return None;
     }
+
     Some(secret)
 }
 
@@ -132,11 +144,15 @@ pub(super) fn with_headers(
             check.problem(value.referenced, field, "is not a header name, or is one that quotum must set itself");
             continue;
         };
-        if let Some(Ok(mut value)) = secret(check, &value, field).map(|it| HeaderValue::from_str(it.reveal())) {
+
+        if let Some(secret) = secret(check, &value, field)
+            && let Ok(mut value) = HeaderValue::from_str(secret.reveal())
+        {
             value.set_sensitive(true);
             Arc::make_mut(&mut access).headers.push((name, value));
         }
     }
+
     access
 }
 
@@ -167,7 +183,8 @@ fn apply(
             return Ok(());
         }
         ("passthrough", Tree::Text(keys)) if keys == "any_key" => {
-            (access.is_passthrough, access.takes_any_key) = (true, true);
+            access.is_passthrough = true;
+            access.takes_any_key = true;
             return Ok(());
         }
         ("passthrough", _) => {
@@ -178,11 +195,13 @@ fn apply(
         }
         _ => return Err("is not one of: api_key, aws, azure, google, token_file, token_command, passthrough".into()),
     };
+
     let mut settings = settings(check, method, value, known)?;
     let Some(env) = check.env else {
         check.skip_if_offline(field, "the pod's identity");
         return Ok(());
     };
+
     match method {
         "aws" => access.sign_with(aws_credentials(settings, upstream, env)?),
         "azure" => access.token = Some(azure_identity(settings, env)?),
@@ -203,11 +222,13 @@ fn settings(check: &Check<'_>, method: &str, value: &Tree, known: &[&str]) -> Re
         Tree::Map(entries) => entries,
         _ => return Err(format!("`{method}` takes a mapping. Its settings are {names}")),
     };
+
     let mut settings = Settings::new();
     for (name, value) in entries {
         if !known.contains(&name.as_str()) {
             return Err(format!("`{method}` has no setting `{name}`. Its settings are {names}"));
         }
+
         let text = match &value.value {
             Tree::Nothing => continue,
             Tree::Text(text) if !text.trim().is_empty() => text.trim(),
@@ -222,21 +243,26 @@ fn settings(check: &Check<'_>, method: &str, value: &Tree, known: &[&str]) -> Re
                 None => text.to_owned(),
             },
         };
+
         if name == "role_arn" && !text.starts_with("arn:") {
             return Err("aws.role_arn is not an ARN. Write it like arn:aws:iam::123456789012:role/NAME".into());
         }
         settings.insert(name.clone(), text);
     }
+
     Ok(settings)
 }
 
 fn aws_credentials(mut written: Settings, upstream: &Uri, env: Environment<'_>) -> Result<aws::Credentials, String> {
     let region = written.remove("region").or_else(|| aws::region_in(upstream, "bedrock"));
     let region = region.or_else(|| {
-        ["aws-external-anthropic", "sagemaker", "execute-api"].iter().find_map(|it| aws::region_in(upstream, it))
+        ["aws-external-anthropic", "sagemaker", "execute-api"]
+            .iter()
+            .find_map(|service| aws::region_in(upstream, service))
     });
     let region = region.or_else(|| variable(env, &["AWS_REGION", "AWS_DEFAULT_REGION"]));
     let region = region.filter(|region| aws::is_region(region));
+
     let settings = aws::Settings {
         region: region.ok_or("has no valid AWS region. Write { aws: { region: eu-west-1 } }, or set AWS_REGION")?,
         access_key_id: written.get("access_key_id").cloned(),
@@ -248,6 +274,7 @@ fn aws_credentials(mut written: Settings, upstream: &Uri, env: Environment<'_>) 
         sts_endpoint: written.get("sts_endpoint").cloned(),
         web_identity_token: None,
     };
+
     for (name, needed) in [
         ("access_key_id", "secret_access_key"),
         ("secret_access_key", "access_key_id"),
@@ -258,10 +285,12 @@ fn aws_credentials(mut written: Settings, upstream: &Uri, env: Environment<'_>) 
             return Err(format!("aws.{name} needs aws.{needed}. Write both or neither"));
         }
     }
+
     let credentials = aws::resolve(&settings, env)?.ok_or(
         "finds no AWS credentials. Give the pod a role with IRSA or Pod Identity, or set AWS_ACCESS_KEY_ID and \
          AWS_SECRET_ACCESS_KEY",
     )?;
+
     let uses_sts = matches!(&credentials, aws::Credentials::Temporary(identity) if identity.final_role().is_some());
     match ["session_name", "sts_endpoint"].into_iter().find(|name| written.contains_key(*name) && !uses_sts) {
         Some(name) => Err(format!("aws.{name} applies only to a role from STS. Remove it, or set aws.role_arn")),
@@ -276,6 +305,11 @@ fn azure_identity(mut written: Settings, env: Environment<'_>) -> Result<TokenSo
         "finds neither AZURE_FEDERATED_TOKEN_FILE nor a client secret. Give the pod the label \
          `azure.workload.identity/use: \"true\"`, or set AZURE_CLIENT_SECRET",
     )?;
-    let [tenant_id, client_id, scope] = ["tenant_id", "client_id", "scope"].map(|name| written.remove(name));
-    azure::resolve(azure::Settings { tenant_id, client_id, scope }, proof, env).map(TokenSource::Azure)
+
+    let settings = azure::Settings {
+        tenant_id: written.remove("tenant_id"),
+        client_id: written.remove("client_id"),
+        scope: written.remove("scope"),
+    };
+    azure::resolve(settings, proof, env).map(TokenSource::Azure)
 }

@@ -32,13 +32,16 @@ pub(super) fn classes(
         None if text == "key" => Ok(ClassFrom::Key),
         None => Err(format!("`{text}` is not one of: key, header NAME")),
     });
+
     let at = weights.as_ref().map_or(at, |weights| weights.referenced);
-    let (mut known, mut guarantees) = (Vec::new(), Vec::new());
+    let mut known = Vec::new();
+    let mut guarantees = Vec::new();
     for (class, written) in weights.map(|weights| weights.value).unwrap_or_default() {
         let path = format!("{path}.{class}");
         if let Err(message) = name(&class) {
             check.problem(written.referenced, &path, message);
         }
+
         let terms = match terms::class(&json_of(&written.value)) {
             Ok(terms) => terms,
             Err(problem) => {
@@ -46,12 +49,15 @@ pub(super) fn classes(
                 continue;
             }
         };
+
         let guaranteed = terms.guaranteed.and_then(Guarantee::millionths_of).filter(|millionths| *millionths > 0);
         guarantees.extend(guaranteed.map(|millionths| (class.clone(), millionths)));
+
         let path = if matches!(written.value, Tree::Map(_)) { format!("{path}.weight") } else { path };
         let weight = Spanned::new(terms.weight, locate(&written, &["weight"]), written.defined);
         known.extend(check.bounded_integer(Some(&weight), &path, 0).map(|weight| (class, weight)));
     }
+
     if let Err(message) = Guarantee::check_sum(guarantees.iter().map(|(_, millionths)| *millionths)) {
         check.problem(at, &path, message);
     }
@@ -62,5 +68,6 @@ pub(super) fn classes(
         );
         check.problem(at, path, message);
     }
+
     Classes { weights: known, from: from.unwrap_or_default(), guarantees }
 }

@@ -37,13 +37,16 @@ pub(super) fn deployments(
     let mut budgets = BTreeMap::new();
     let mut all = Vec::new();
     let mut weights = Vec::new();
+
     for (i, spanned) in written.into_iter().enumerate() {
-        let (at, path) = (spanned.referenced, format!("deployments[{i}]"));
+        let at = spanned.referenced;
+        let path = format!("deployments[{i}]");
         let id_at = spanned.value.id.as_ref().map_or(at, |id| id.referenced);
         let limits_at = spanned.value.limits.as_ref().map_or(at, |limits| limits.referenced);
         let mode_at = spanned.value.mode.as_ref().map_or(at, |mode| mode.referenced);
         let weight = check.bounded_integer(spanned.value.weight.as_ref(), &format!("{path}.weight"), 0);
         let slots_at = spanned.value.max_parallel_requests.as_ref().map(|limit| check.place(limit.referenced));
+
         let Some(mut deployment) = deployment(&mut Section { check, path: &path, at }, spanned.value) else { continue };
         if let Some(first) = ids.insert(deployment.id.clone(), id_at) {
             let first = check.place(first);
@@ -56,22 +59,28 @@ pub(super) fn deployments(
                 ),
             );
         }
-        let (limits, mode) = shared.differences(&deployment);
-        let dollars = dollars::finish(&mut deployment, &mut budgets);
+
+        let (limits_conflict, mode_conflict) = shared.differences(&deployment);
+        let budget_conflict = dollars::finish(&mut deployment, &mut budgets);
         check.price_fields.insert(deployment.id.clone(), (check.place(at), format!("{path}.price")));
         if let Some(place) = slots_at {
             check.slot_fields.insert(deployment.id.clone(), (place, limits::slots_path(&path)));
         }
-        for (message, at, name) in
-            [(limits, limits_at, "limits"), (dollars, limits_at, "limits"), (mode, mode_at, "mode")]
-        {
-            if let Some(message) = message {
-                check.problem(at, format!("{path}.{name}"), message);
-            }
+
+        if let Some(message) = limits_conflict {
+            check.problem(limits_at, format!("{path}.limits"), message);
         }
+        if let Some(message) = budget_conflict {
+            check.problem(limits_at, format!("{path}.limits"), message);
+        }
+        if let Some(message) = mode_conflict {
+            check.problem(mode_at, format!("{path}.mode"), message);
+        }
+
         all.push(deployment);
         weights.push(weight);
     }
+
     (all, weights)
 }
 
@@ -87,6 +96,7 @@ pub(super) fn share_paired_buckets(all: &mut [Deployment]) {
         buckets.extend(quotas.clone().filter(|quota| is_paired_bucket(*quota, quotas.clone())));
         *edge = deployment.edge.max(*edge);
     }
+
     for deployment in all {
         let Some((buckets, edge)) = limits.get(&limit(deployment)) else { continue };
         deployment.quotas.retain(|quota| !buckets.contains(quota));
@@ -101,24 +111,40 @@ pub(in crate::config) fn fill_weights(all: &mut [Deployment], written: &[Option<
     for (index, deployment) in all.iter().enumerate() {
         groups.entry((&deployment.model, deployment.order)).or_default().push(index);
     }
+
     let mut weights = vec![1; all.len()];
     for group in groups.into_values() {
         if group.iter().any(|index| written[*index].is_some()) {
-            group.iter().for_each(|index| weights[*index] = written[*index].unwrap_or(1));
+            for index in group {
+                weights[index] = written[index].unwrap_or(1);
+            }
             continue;
         }
-        let members = || group.iter().map(|index| &all[*index]);
-        let slots = |one: &Deployment| one.max_parallel_requests.filter(|_| one.quotas == [no_limit()]).map(f64::from);
-        let rates: Option<Vec<f64>> = members().map(slots).collect();
-        let rates =
-            rates.or_else(|| Unit::ALL.into_iter().find_map(|unit| members().map(|one| rate(one, unit)).collect()));
-        let Some(rates) = rates else { continue };
+
+        let members = Vec::from_iter(group.iter().map(|index| &all[*index]));
+        let Some(rates) = comparable_rates(&members) else { continue };
+
         let max_rate = rates.iter().copied().fold(0.0, f64::max);
         for (index, rate) in group.iter().zip(rates) {
             weights[*index] = (rate / max_rate * f64::from(MAX_DERIVED_WEIGHT)).round().max(1.0) as u32;
         }
     }
-    all.iter_mut().zip(weights).for_each(|(deployment, weight)| deployment.weight = weight);
+
+    for (deployment, weight) in all.iter_mut().zip(weights) {
+        deployment.weight = weight;
+    }
+}
+
+/// Returns the size of each member's limit in a measure that all of them have: slots if they have no other limit, or
+/// else the rate of the first unit that all of them limit.
+fn comparable_rates(members: &[&Deployment]) -> Option<Vec<f64>> {
+    let slots = |member: &&Deployment| {
+        if member.quotas == [no_limit()] { member.max_parallel_requests.map(f64::from) } else { None }
+    };
+    let rates_in = |unit| members.iter().map(|member| rate(member, unit)).collect();
+
+    let all_slots: Option<Vec<f64>> = members.iter().map(slots).collect();
+    all_slots.or_else(|| Unit::ALL.into_iter().find_map(rates_in))
 }
 
 /// Returns the rate per second allowed by the deployment's strictest limit on `unit`.
@@ -129,88 +155,114 @@ fn rate(deployment: &Deployment, unit: Unit) -> Option<f64> {
 
 /// Reads one deployment. Errors are reported in the order in which the fields are read.
 fn deployment(section: &mut Section<'_, '_>, mut written: file::Deployment) -> Option<Deployment> {
-    let mut it = Deployment::new(String::new(), String::new(), Uri::default());
-    it.failing = super::failover::failover_settings(section, &mut written);
-    it.dollars = dollars::of_deployment(section.check, &mut written, section.path);
+    let mut deployment = Deployment::new(String::new(), String::new(), Uri::default());
+    deployment.failing = super::failover::failover_settings(section, &mut written);
+    deployment.dollars = dollars::of_deployment(section.check, &mut written, section.path);
+
     let model = section.required("model", written.model.take(), "the model name that callers use, such as gpt-4o");
     let model = section.get("model", model, name);
-    let (upstream_at, hint) =
-        (section.locate(&written.upstream), "the API's base URL, such as https://example.invalid/v1");
+    let upstream_at = section.locate(&written.upstream);
+    let hint = "the API's base URL, such as https://example.invalid/v1";
     let upstream = section.required("upstream", written.upstream.take(), hint);
     let upstream = section.get("upstream", upstream, upstream_base);
-    it.upstream_model = section.get("upstream_model", written.upstream_model.take(), name);
+    deployment.upstream_model = section.get("upstream_model", written.upstream_model.take(), name);
     let id = section.get("id", written.id.take(), name);
-    it.limit_id = section.get("limit_id", written.limit_id.take(), name);
-    read_connection(section, &mut written, &mut it, upstream.as_ref());
+    deployment.limit_id = section.get("limit_id", written.limit_id.take(), name);
+
+    read_connection(section, &mut written, &mut deployment, upstream.as_ref());
+
     let profiles = Profile::all().each_ref().map(|profile| (profile.name, profile));
-    it.names_provider = written.provider.is_some();
-    it.provider = section.choice("provider", written.provider.take(), &profiles);
-    let paired_buckets = read_limits(section, &mut written, &mut it);
-    read_policy(section, &mut written, &mut it);
+    deployment.names_provider = written.provider.is_some();
+    deployment.provider = section.choice("provider", written.provider.take(), &profiles);
+    let paired_buckets = read_limits(section, &mut written, &mut deployment);
+    read_policy(section, &mut written, &mut deployment);
     // `sum` cannot have buckets.
-    if !matches!(it.mode, Mode::Sum { .. }) {
-        it.quotas.extend(paired_buckets);
+    if !matches!(deployment.mode, Mode::Sum { .. }) {
+        deployment.quotas.extend(paired_buckets);
     }
-    let tokenizer = read_metering(section, &mut written, &mut it);
-    read_weights(section, written.weights, &mut it, model.as_deref());
-    if let Some(end) = upstream.as_ref().and_then(|base| ENDPOINTS.iter().find(|end| base.path().ends_with(**end))) {
+
+    let tokenizer = read_metering(section, &mut written, &mut deployment);
+    read_weights(section, written.weights, &mut deployment, model.as_deref());
+
+    if let Some(base) = &upstream
+        && let Some(end) = ENDPOINTS.iter().find(|end| base.path().ends_with(**end))
+    {
         let message = format!("must be a base URL, not the URL of one endpoint. Remove `{end}` from the end");
         section.problem("upstream", upstream_at, message);
     }
-    it.order = section.integer("order", written.order, (-1_000_000, 1_000_000)).unwrap_or(it.order);
-    (it.model, it.upstream) = (model?, upstream?);
-    let upstream_model = it.upstream_model.as_deref().unwrap_or(&it.model);
-    let base_model = it.dollars.names.first().map(String::as_str);
-    it.tokenizer = tokenizer.unwrap_or_else(|| tokenizer_of(base_model, upstream_model, &it.upstream));
-    it.id = id.unwrap_or_else(|| default_id(&it.model, upstream_model, &it.upstream));
-    super::wildcards::apply(&mut it);
-    Some(it)
+
+    deployment.order = section.integer("order", written.order, -1_000_000..=1_000_000).unwrap_or(deployment.order);
+
+    // A missing model or upstream ends the reading only here, so that the errors of all other fields are reported too.
+    deployment.model = model?;
+    deployment.upstream = upstream?;
+
+    let upstream_model = deployment.upstream_model.as_deref().unwrap_or(&deployment.model);
+    let base_model = deployment.dollars.names.first().map(String::as_str);
+    deployment.tokenizer = tokenizer.unwrap_or_else(|| tokenizer_of(base_model, upstream_model, &deployment.upstream));
+    deployment.id = id.unwrap_or_else(|| default_id(&deployment.model, upstream_model, &deployment.upstream));
+    super::wildcards::apply(&mut deployment);
+    Some(deployment)
 }
 
 fn read_connection(
     section: &mut Section<'_, '_>,
     written: &mut file::Deployment,
-    it: &mut Deployment,
+    deployment: &mut Deployment,
     base: Option<&Uri>,
 ) {
-    let (check, path) = (&mut *section.check, section.path);
+    let check = &mut *section.check;
+    let path = section.path;
     let access = base.map(|base| auth::access(check, written.auth.take(), written.api_key.is_some(), base, path));
-    it.api_key = written.api_key.take().and_then(|key| auth::secret(check, &key, format!("{path}.api_key")));
+    deployment.api_key = written.api_key.take().and_then(|key| auth::secret(check, &key, format!("{path}.api_key")));
     if let Some(access) = access {
-        it.access = auth::with_headers(check, access, written.headers.take(), path);
+        deployment.access = auth::with_headers(check, access, written.headers.take(), path);
     }
-    it.tls = check.upstream_tls(written.tls.take(), base, path);
+    deployment.tls = check.upstream_tls(written.tls.take(), base, path);
+
     let range = (Duration::from_millis(1), Duration::from_secs(86_400));
-    it.timeouts.is_keep_alive_written = written.timeouts.keep_alive.is_some();
+    deployment.timeouts.is_keep_alive_written = written.timeouts.keep_alive.is_some();
     for (name, text, timeout) in [
-        ("timeouts.connect", written.timeouts.connect.take(), &mut it.timeouts.connect),
-        ("timeouts.first_byte", written.timeouts.first_byte.take(), &mut it.timeouts.first_byte),
-        ("timeouts.idle", written.timeouts.idle.take(), &mut it.timeouts.idle),
-        ("timeouts.keep_alive", written.timeouts.keep_alive.take(), &mut it.timeouts.keep_alive),
+        ("timeouts.connect", written.timeouts.connect.take(), &mut deployment.timeouts.connect),
+        ("timeouts.first_byte", written.timeouts.first_byte.take(), &mut deployment.timeouts.first_byte),
+        ("timeouts.idle", written.timeouts.idle.take(), &mut deployment.timeouts.idle),
+        ("timeouts.keep_alive", written.timeouts.keep_alive.take(), &mut deployment.timeouts.keep_alive),
     ] {
         *timeout = section.duration(name, text, range).unwrap_or(*timeout);
     }
 }
 
 /// Reads the limits and classes. Returns the token buckets that the provider enforces alongside the limits.
-fn read_limits(section: &mut Section<'_, '_>, written: &mut file::Deployment, it: &mut Deployment) -> Vec<Quota> {
-    let (at, field, mut paired_buckets) = (section.at, section.path, Vec::new());
-    it.max_parallel_requests = limits::slots(section.check, written.max_parallel_requests.as_ref(), field);
-    it.quotas = vec![no_limit()];
+fn read_limits(
+    section: &mut Section<'_, '_>,
+    written: &mut file::Deployment,
+    deployment: &mut Deployment,
+) -> Vec<Quota> {
+    let at = section.at;
+    let field = section.path;
+    deployment.max_parallel_requests = limits::slots(section.check, written.max_parallel_requests.as_ref(), field);
+
+    let mut paired_buckets = Vec::new();
+    deployment.quotas = vec![no_limit()];
     let has_limits = written.limits.as_ref().is_some_and(|limits| !limits.value.is_empty());
-    if let Some(unlimited) = written.unlimited.take().filter(|unlimited| unlimited.value) {
+    if let Some(unlimited) = written.unlimited.take()
+        && unlimited.value
+    {
         if written.limits.is_some() {
             section.problem("unlimited", unlimited.referenced, "contradicts `limits`. Remove one of them");
         }
     } else if has_limits || written.max_parallel_requests.is_none() {
-        (it.quotas, paired_buckets) = quotas_and_buckets(section.check, written.limits.take(), at, field, it.provider);
+        (deployment.quotas, paired_buckets) =
+            quotas_and_buckets(section.check, written.limits.take(), at, field, deployment.provider);
     }
-    if it.quotas.is_empty() && !it.dollars.budgets.is_empty() {
-        it.quotas.push(no_limit());
+    if deployment.quotas.is_empty() && !deployment.dollars.budgets.is_empty() {
+        deployment.quotas.push(no_limit());
     }
-    it.classes = super::classes::classes(section.check, written.classes.take(), written.class_from.take(), at, field);
-    let has_both = it.max_parallel_requests.is_some() && !it.classes.weights.is_empty();
-    if has_both && it.quotas == [no_limit()] {
+
+    deployment.classes =
+        super::classes::classes(section.check, written.classes.take(), written.class_from.take(), at, field);
+    let has_both = deployment.max_parallel_requests.is_some() && !deployment.classes.weights.is_empty();
+    if has_both && deployment.quotas == [no_limit()] {
         section.check.warnings.push(format!(
             "{}: {field}.classes has no effect, because classes do not divide max_parallel_requests. Add `limits`, or \
              set max_parallel_requests in the callers file.",
@@ -223,69 +275,85 @@ fn read_limits(section: &mut Section<'_, '_>, written: &mut file::Deployment, it
             section.check.place(at)
         ));
     }
+
     paired_buckets
 }
 
 /// Reads how the limits are enforced, and how long a request waits.
-fn read_policy(section: &mut Section<'_, '_>, written: &mut file::Deployment, it: &mut Deployment) {
+fn read_policy(section: &mut Section<'_, '_>, written: &mut file::Deployment, deployment: &mut Deployment) {
     if let Some(mode) = &written.mode {
-        it.mode = terms::mode(&json_of(&mode.value), false).unwrap_or_else(|problems| {
+        deployment.mode = terms::mode(&json_of(&mode.value), false).unwrap_or_else(|problems| {
             for problem in problems {
                 section.problem(&problem.field_in("mode"), locate(mode, &problem.path), problem.message);
             }
-            it.mode
+            deployment.mode
         });
     }
-    let has_bucket = it.quotas.iter().any(|quota| matches!(quota.kind(), WindowKind::Bucket { .. }));
-    if has_bucket && matches!(it.mode, Mode::Sum { .. }) {
+
+    let has_bucket = deployment.quotas.iter().any(|quota| matches!(quota.kind(), WindowKind::Bucket { .. }));
+    if has_bucket && matches!(deployment.mode, Mode::Sum { .. }) {
         let message = "`sum` cannot be used with `bucket` limits, because it does not carry unused quota over. Use \
              strict or elastic mode, or another kind of window";
         section.problem("mode", section.locate(&written.mode), message);
     }
+
     let up_to = |seconds| (Duration::ZERO, Duration::from_secs(seconds));
-    it.edge = section.duration("edge", written.edge.clone(), up_to(2)).unwrap_or(it.edge);
-    if let Some(lead) = it.quotas.iter().map(|quota| quota.max_edge()).min().filter(|lead| it.edge > *lead) {
+    deployment.edge = section.duration("edge", written.edge.clone(), up_to(2)).unwrap_or(deployment.edge);
+    let max_edge = deployment.quotas.iter().map(|quota| quota.max_edge()).min();
+    if let Some(lead) = max_edge
+        && deployment.edge > lead
+    {
         if let Some(edge) = &written.edge {
             let message = format!("must be at most {lead:?}, a quarter of the shortest window");
             section.problem("edge", edge.referenced, message);
         }
-        it.edge = lead;
+        deployment.edge = lead;
     }
+
     if let Some(wait) = section.duration("wait", written.wait.take(), up_to(600)) {
-        (it.wait, it.burst_wait) = (wait, wait);
-        it.has_default_wait = false;
+        deployment.wait = wait;
+        deployment.burst_wait = wait;
+        deployment.has_default_wait = false;
     }
     let burst_wait = section.duration("burst_wait", written.burst_wait.take(), up_to(600));
-    it.burst_wait = burst_wait.unwrap_or(it.burst_wait).max(it.wait);
+    deployment.burst_wait = burst_wait.unwrap_or(deployment.burst_wait).max(deployment.wait);
 }
 
 /// Reads how much is reserved and charged. Returns the tokenizer, if one is named.
 fn read_metering(
     section: &mut Section<'_, '_>,
     written: &mut file::Deployment,
-    it: &mut Deployment,
+    deployment: &mut Deployment,
 ) -> Option<Tokenizer> {
     let field = section.path_of("reserve");
-    it.written_reserve = section.check.written_choice(written.reserve.take(), &field, &settings::RESERVE);
+    deployment.written_reserve = section.check.written_choice(written.reserve.take(), &field, &settings::RESERVE);
     let tokenizer = section.choice("tokenizer", written.tokenizer.clone(), &settings::TOKENIZER);
     if tokenizer.is_some_and(|named| named != Tokenizer::Bytes) && !Tokenizer::IS_BUILT_IN {
         let message = "this build of quotum has no tokenizer. Use `bytes`, or build with the `tokenizer` feature";
         section.problem("tokenizer", section.locate(&written.tokenizer), message);
     }
-    it.unreported = section.choice("unreported", written.unreported.take(), &settings::UNREPORTED);
-    it.is_cancellable = section.choice("abandoned", written.abandoned.take(), &[("reserved", false), ("prompt", true)]);
-    it.stream_options =
+
+    deployment.unreported = section.choice("unreported", written.unreported.take(), &settings::UNREPORTED);
+    deployment.is_cancellable =
+        section.choice("abandoned", written.abandoned.take(), &[("reserved", false), ("prompt", true)]);
+    deployment.stream_options =
         section.choice("stream_options", written.stream_options.take(), &[("auto", true), ("never", false)]);
-    let max_tokens = section.integer("default_max_tokens", written.default_max_tokens.take(), (1, MAX_TOKENS));
-    it.default_max_tokens = max_tokens.unwrap_or(it.default_max_tokens);
+
+    let max_tokens = section.integer("default_max_tokens", written.default_max_tokens.take(), 1..=MAX_TOKENS);
+    deployment.default_max_tokens = max_tokens.unwrap_or(deployment.default_max_tokens);
     tokenizer
 }
 
-fn read_weights(section: &mut Section<'_, '_>, written: file::Weights, it: &mut Deployment, model: Option<&str>) {
-    it.cached_input = it.provider.cached_input;
+fn read_weights(
+    section: &mut Section<'_, '_>,
+    written: file::Weights,
+    deployment: &mut Deployment,
+    model: Option<&str>,
+) {
+    deployment.cached_input = deployment.provider.cached_input;
     if let Some(Spanned { value, referenced, .. }) = written.cached_input {
-        it.cached_input = Portion::new(value).ok();
-        if it.cached_input.is_none() && value != 1.0 {
+        deployment.cached_input = Portion::new(value).ok();
+        if deployment.cached_input.is_none() && value != 1.0 {
             let message = format!(
                 "{value} is not a weight. Write a number from 0 (cached tokens are free) to 1 (they count in full), \
                  such as 0.1"
@@ -293,9 +361,12 @@ fn read_weights(section: &mut Section<'_, '_>, written: file::Weights, it: &mut 
             section.problem("weights.cached_input", referenced, message);
         }
     }
-    let output = section.integer("weights.output", written.output, (1, 1_000_000));
-    let names = it.dollars.names.iter().map(String::as_str).chain(it.upstream_model.as_deref().or(model));
-    let output = output.or_else(|| it.provider.output_weight(names));
-    it.counting = Counting { output: output.unwrap_or(it.provider.counting.output), ..it.provider.counting };
-    it.is_output_weight_assumed = output.is_none() && it.provider.weighs_by_model();
+
+    let output = section.integer("weights.output", written.output, 1..=1_000_000);
+    let names =
+        deployment.dollars.names.iter().map(String::as_str).chain(deployment.upstream_model.as_deref().or(model));
+    let output = output.or_else(|| deployment.provider.output_weight(names));
+    deployment.counting =
+        Counting { output: output.unwrap_or(deployment.provider.counting.output), ..deployment.provider.counting };
+    deployment.is_output_weight_assumed = output.is_none() && deployment.provider.weighs_by_model();
 }

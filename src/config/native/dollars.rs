@@ -45,65 +45,79 @@ pub(super) fn of_deployment(check: &mut Check<'_>, written: &mut file::Deploymen
             check.problem(mode.referenced, format!("{field}.limits[{i}].mode"), message);
         }
     }
+
     let id = written.budget_id.take().map(|id| check.written(id, format!("{field}.budget_id")));
     let has_limits = written.limits.iter().flat_map(|all| &all.value).any(|limit| is_budget(&limit.value));
-    if let Some(id) = id.as_ref().filter(|_| !has_limits) {
+    if !has_limits && let Some(id) = &id {
         check.reject(id, "has no effect, because the deployment has no dollar limit. Add the budget's limits to it");
     }
     let id = check.parsed(id, name).unwrap_or_default();
+
     let base_model = written.base_model.take().map(|model| check.written(model, format!("{field}.base_model")));
     let names = Vec::from_iter(check.parsed(base_model, name));
     let model = written.upstream_model.as_ref().or(written.model.as_ref()).map_or("", |model| &model.value);
-    let own = written.price.as_ref().map(|written| {
-        let (mut price, field, before) = (Price::default(), format!("{field}.price"), check.problems.len());
-        rates(check, &mut price, written, (0, Tier::Standard), &field);
-        let needs_output = !is_for_embeddings(model) && !price.has(Part::Output);
-        for (name, is_missing) in [("input", !price.has(Part::Input)), ("output", needs_output)] {
-            if is_missing && check.problems.len() == before {
-                let message = "is missing. Write the dollars per million tokens, or 0 if they are free";
-                check.problem(written.referenced, format!("{field}.{name}"), message);
-            }
-        }
-        if !price.is_free() && Some(price.rank()) < Rate::per_million(MIN_PLAUSIBLE) {
-            check.warnings.push(format!(
-                "{}: {field} is {price}, so no budget would fill. It looks like a price per token: multiply it by a million.",
-                check.place(written.referenced)
-            ));
-        }
-        Arc::new(price)
-    });
+    let own = written.price.as_ref().map(|price| Arc::new(own_price(check, price, model, field)));
+
     let budgets = Vec::from_iter((!limits.is_empty()).then_some(SharedBudget { id, limits }));
     Dollars { budgets, own, has_base_model: !names.is_empty(), names, ..Dollars::default() }
 }
 
+/// Reads the `price` of the deployment whose path is `parent`.
+fn own_price(check: &mut Check<'_>, written: &Spanned<Tree>, model: &str, parent: &str) -> Price {
+    let field = format!("{parent}.price");
+    let problems_before = check.problems.len();
+    let mut price = Price::default();
+    rates(check, &mut price, written, 0, Tier::Standard, &field);
+
+    // An invalid rate is also absent from `price`, so a rate is reported as missing only if there is no error yet.
+    let needs_output = !is_for_embeddings(model) && !price.has(Part::Output);
+    for (name, is_missing) in [("input", !price.has(Part::Input)), ("output", needs_output)] {
+        if is_missing && check.problems.len() == problems_before {
+            let message = "is missing. Write the dollars per million tokens, or 0 if they are free";
+            check.problem(written.referenced, format!("{field}.{name}"), message);
+        }
+    }
+
+    if !price.is_free() && Some(price.rank()) < Rate::per_million(MIN_PLAUSIBLE) {
+        check.warnings.push(format!(
+            "{}: {field} is {price}, so no budget would fill. It looks like a price per token: multiply it by a \
+             million.",
+            check.place(written.referenced)
+        ));
+    }
+    price
+}
+
 /// Reads `price`, or one of its sections for a tier or for long prompts.
-fn rates(check: &mut Check<'_>, price: &mut Price, written: &Spanned<Tree>, (above, tier): (u64, Tier), field: &str) {
+fn rates(check: &mut Check<'_>, price: &mut Price, written: &Spanned<Tree>, above: u64, tier: Tier, field: &str) {
     let Tree::Map(entries) = &written.value else {
         return check.problem(written.referenced, field, "is not a mapping. Write { input: 2.50, output: 10 }");
     };
+
     let scalar = |tree: &Tree| match tree {
         Tree::Number(number) => Some(*number),
         Tree::Text(text) => number(text),
         _ => None,
     };
+
     for (name, value) in entries.iter().filter(|(_, value)| !matches!(value.value, Tree::Nothing)) {
-        let (at, field) = (value.referenced, format!("{field}.{name}"));
+        let at = value.referenced;
+        let field = format!("{field}.{name}");
         match (name.as_str(), PARTS.iter().find(|(known, _)| known == name)) {
             (_, Some((_, part))) => match scalar(&value.value).and_then(Rate::per_million) {
                 Some(rate) => price.set(*part, above, tier, rate),
                 None => check.problem(at, field, "is not a price. Write the dollars per million tokens, such as 2.50"),
             },
             ("priority" | "flex", _) if tier == Tier::Standard => {
-                rates(check, price, value, (above, Tier::of(name).unwrap_or_default()), &field);
+                rates(check, price, value, above, Tier::of(name).unwrap_or_default(), &field);
             }
             ("long_context", _) if above == 0 => {
                 let fields = if let Tree::Map(fields) = &value.value { &fields[..] } else { &[] };
-                let tokens = fields.iter().find(|(name, _)| name == "above").and_then(|(_, it)| scalar(&it.value));
+                let threshold = fields.iter().find(|(name, _)| name == "above");
+                let tokens = threshold.and_then(|(_, tokens)| scalar(&tokens.value)).filter(|tokens| *tokens >= 1.0);
                 let hint = "the prompt length in tokens above which these prices apply, such as 200000";
-                if let Some(tokens) =
-                    check.required(tokens.filter(|it| *it >= 1.0), at, &format!("{field}.above"), hint)
-                {
-                    rates(check, price, value, (tokens as u64, tier), &field);
+                if let Some(tokens) = check.required(tokens, at, &format!("{field}.above"), hint) {
+                    rates(check, price, value, tokens as u64, tier, &field);
                 }
             }
             ("above", _) if above > 0 => {}
@@ -125,6 +139,7 @@ pub(super) fn finish(
     if id.is_empty() {
         id.clone_from(&deployment.id);
     }
+
     let (first, expected) = shared.entry(id.clone()).or_insert_with(|| (deployment.id.clone(), limits.clone()));
     (expected != limits).then(|| {
         format!(
@@ -136,16 +151,23 @@ pub(super) fn finish(
 
 /// Returns LiteLLM's name for a deployment's provider, if it is known.
 fn provider_of(deployment: &Deployment) -> Option<String> {
+    deployment.access.provider.clone().or_else(|| inferred_provider(deployment).map(str::to_owned))
+}
+
+/// Returns LiteLLM's name for the provider that a deployment's profile or URL shows.
+fn inferred_provider(deployment: &Deployment) -> Option<&'static str> {
     let url = deployment.upstream.to_string();
-    let inferred = || match deployment.provider.name {
-        "azure" | "azure-ptu" => Some("azure"),
-        _ if url.contains(".azure.com") || url.contains("/openai/deployments/") => Some("azure"),
-        "vertex" => Some("vertex_ai"),
-        _ if url.contains("aiplatform.googleapis.com") => Some("vertex_ai"),
-        _ if url.contains("bedrock-runtime") => Some("bedrock"),
-        name => provider::name_by_url(&url).or((name != "none").then_some(name)),
-    };
-    deployment.access.provider.clone().or_else(|| inferred().map(str::to_owned))
+    let profile = deployment.provider.name;
+
+    if matches!(profile, "azure" | "azure-ptu") || url.contains(".azure.com") || url.contains("/openai/deployments/") {
+        Some("azure")
+    } else if profile == "vertex" || url.contains("aiplatform.googleapis.com") {
+        Some("vertex_ai")
+    } else if url.contains("bedrock-runtime") {
+        Some("bedrock")
+    } else {
+        provider::name_by_url(&url).or((profile != "none").then_some(profile))
+    }
 }
 
 /// Returns the AWS region that a deployment's requests are signed for, or that its host names.
@@ -163,6 +185,7 @@ impl Check<'_> {
         if self.skip_if_offline(&setting.field, &setting.text) {
             return None;
         }
+
         let path = Path::new(&setting.text);
         self.files.push((PathBuf::from(path), stamp_of(path)));
         let text = secret_files::read(path).and_then(|bytes| secret_files::text(path, bytes));
@@ -174,31 +197,47 @@ impl Check<'_> {
     pub(super) fn price(&mut self, all: &mut [Deployment], file: Option<&Setting>, callers: &Callers) {
         let limits_callers = callers.budgets_apply(all.iter());
         let limits_callers: Vec<bool> = all.iter().map(limits_callers).collect();
+
         let prices = file.map_or(Some(Prices::default()), |file| self.prices(file));
         // Offline, the environment may still name a prices file.
         let reports = prices.is_some() && !self.is_offline();
         let prices = Arc::new(prices.unwrap_or_default());
-        let (fields, mut not_by_tokens) = (std::mem::take(&mut self.price_fields), Vec::new());
+
+        let fields = std::mem::take(&mut self.price_fields);
+        let mut not_by_tokens = Vec::new();
         for (deployment, limits_callers) in all.iter_mut().zip(limits_callers) {
-            let provider =
-                (file.is_some() || deployment.dollars.own.is_some()).then(|| provider_of(deployment)).flatten();
-            deployment.dollars.region = region_of(deployment).filter(|_| provider.as_deref() == Some("bedrock"));
+            let has_prices = file.is_some() || deployment.dollars.own.is_some();
+            let provider = if has_prices { provider_of(deployment) } else { None };
+            let is_bedrock = provider.as_deref() == Some("bedrock");
+            deployment.dollars.region = if is_bedrock { region_of(deployment) } else { None };
+
             let Deployment { id, model, upstream_model, access, dollars, .. } = deployment;
-            (dollars.file, dollars.provider) = (Arc::clone(&prices), provider);
+            dollars.file = Arc::clone(&prices);
+            dollars.provider = provider;
             dollars.has_base_model &=
                 dollars.names.first().is_some_and(|name| prices.find(dollars.provider.as_deref(), name).is_some());
+
             if let Some(name) = dollars.resolve(upstream_model.as_ref().unwrap_or(model)) {
                 *upstream_model = Some(name.to_owned());
             }
+
             let upstream_model = upstream_model.as_ref().unwrap_or(model);
-            let written = fields.get(id).filter(|_| access.wildcard.is_none());
-            dollars.pricing = match access.wildcard.is_none().then(|| dollars.look_up(upstream_model)) {
-                Some(Some(listing)) => Pricing::Found(listing),
-                _ if written.is_some() => Pricing::Missing,
-                _ => Pricing::PerRequest,
+            if access.wildcard.is_some() {
+                dollars.pricing = Pricing::PerRequest;
+                continue;
+            }
+            let written = fields.get(id);
+            dollars.pricing = match dollars.look_up(upstream_model) {
+                Some(listing) => Pricing::Found(listing),
+                None if written.is_some() => Pricing::Missing,
+                None => Pricing::PerRequest,
             };
+
             let is_limited = limits_callers || !dollars.budgets.is_empty();
-            let Some((place, field)) = written.filter(|_| reports && is_limited) else { continue };
+            if !reports || !is_limited {
+                continue;
+            }
+            let Some((place, field)) = written else { continue };
             if dollars.pricing == Pricing::Found(Listing::Other) {
                 not_by_tokens.push(model.clone());
             } else if dollars.lacks_price() {
@@ -207,6 +246,7 @@ impl Check<'_> {
                 self.problems.push(Problem { place: place.clone(), field: field.clone(), message, unreadable: false });
             }
         }
+
         not_by_tokens.dedup();
         if !not_by_tokens.is_empty() {
             self.warnings.push(format!(
@@ -221,13 +261,15 @@ impl Check<'_> {
 fn missing_price(model: &str, file: Option<&Setting>, dollars: &Dollars) -> String {
     let limit =
         if dollars.budgets.is_empty() { "the callers file has a dollar limit" } else { "it has a dollar limit" };
-    let (own, base_model) = match dollars.inherits {
-        true => ("input_cost_per_token and output_cost_per_token", "model_info.base_model"),
-        false => ("price: { input: ..., output: ... } in dollars per million tokens", "base_model"),
+    let (own, base_model) = if dollars.inherits {
+        ("input_cost_per_token and output_cost_per_token", "model_info.base_model")
+    } else {
+        ("price: { input: ..., output: ... } in dollars per million tokens", "base_model")
     };
     let other = match file {
         Some(file) => format!("{base_model} to a model that {} lists", file.text),
         None => "prices_file".to_owned(),
     };
+
     format!("is missing. The deployment needs a price for `{model}`, because {limit}. Write {own}, or set {other}")
 }

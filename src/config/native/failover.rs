@@ -3,6 +3,7 @@
 //! `fallbacks` and `aliases` belong to a model, so one of its deployments can list them for all.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use serde_saphyr::Spanned;
@@ -13,7 +14,7 @@ use crate::config::yaml::section::Section;
 use crate::config::yaml::setting::{Check, Setting, name};
 
 /// The range of retry and failure counts.
-const COUNTS: (i64, i64) = (0, 1_000);
+const COUNTS: RangeInclusive<i64> = 0..=1_000;
 
 /// Returns the retry and cooldown settings of a deployment.
 pub(super) fn failover_settings(section: &mut Section<'_, '_>, written: &mut file::Deployment) -> FailoverSettings {
@@ -27,6 +28,7 @@ pub(super) fn failover_settings(section: &mut Section<'_, '_>, written: &mut fil
             _ => section.problem(&field, retries.referenced, "is never retried. Use 408, 409, 429 or 500 to 599"),
         }
     }
+
     FailoverSettings {
         retries: section.integer("retries", written.retries.take(), COUNTS).unwrap_or_default(),
         retries_after,
@@ -56,6 +58,7 @@ impl ModelNames {
             for (j, alias) in deployment.aliases.take().into_iter().flatten().enumerate() {
                 names.aliases.push((check.written(alias, format!("deployments[{i}].aliases[{j}]")), model.clone()));
             }
+
             if let Some(list) = deployment.fallbacks.take() {
                 let field = format!("deployments[{i}].fallbacks");
                 let own = list.value.into_iter().enumerate();
@@ -70,6 +73,7 @@ impl ModelNames {
                     }
                 }
             }
+
             names.models.insert(model);
         }
         names
@@ -80,6 +84,7 @@ impl ModelNames {
     pub(super) fn apply(mut self, check: &mut Check<'_>, all: &mut Vec<Deployment>, is_complete: bool) {
         self.models.extend(all.iter().filter(|one| one.access.wildcard.is_none()).map(|one| one.model.clone()));
         let aliases = self.valid_aliases(check);
+
         for (model, fallbacks) in &self.fallbacks {
             let mut seen = BTreeSet::from([model]);
             for fallback in fallbacks {
@@ -95,8 +100,11 @@ impl ModelNames {
                 }
             }
         }
+
         let mut by_model: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-        aliases.iter().for_each(|(alias, model)| by_model.entry(model).or_default().push(alias));
+        for (alias, model) in &aliases {
+            by_model.entry(model).or_default().push(alias);
+        }
         let mut added = Vec::new();
         for deployment in all.iter_mut() {
             if let Some(fallbacks) = self.fallbacks.get(&deployment.model) {
@@ -105,6 +113,7 @@ impl ModelNames {
             let own = by_model.get(deployment.model.as_str()).into_iter().flatten();
             added.extend(own.map(|alias| deployment.under_alias(alias, &deployment.model)));
         }
+
         let ids: BTreeSet<&str> = all.iter().map(|one| one.id.as_str()).collect();
         for taken in added.iter().filter(|one| ids.contains(one.id.as_str())) {
             if let Some((alias, _)) = self.aliases.iter().find(|(alias, _)| alias.text == taken.model) {
@@ -117,6 +126,7 @@ impl ModelNames {
                 );
             }
         }
+
         all.extend(added);
     }
 
@@ -129,7 +139,9 @@ impl ModelNames {
                 check.reject(alias, message);
             } else if self.models.contains(text) {
                 check.reject(alias, format!("`{text}` is already the name of a model. Choose another alias"));
-            } else if let Some(other) = valid.get(text).filter(|other| *other != model) {
+            } else if let Some(other) = valid.get(text)
+                && other != model
+            {
                 check.reject(alias, format!("`{text}` is already an alias of `{other}`. Choose another alias"));
             } else {
                 valid.insert(text.clone(), model.clone());

@@ -9,6 +9,7 @@ use crate::config::yaml::limits::Limit;
 pub(in crate::config) fn with_section(mut problem: Problem) -> Problem {
     let unknown = problem.message.strip_prefix("unknown field `").and_then(|rest| rest.split_once("`, expected"));
     let Some((name, _)) = unknown else { return problem };
+
     let sections = [
         ("at the top level, without indentation", fields_of::<File>()),
         ("under the top-level `node:`", fields_of::<Node>()),
@@ -22,6 +23,7 @@ pub(in crate::config) fn with_section(mut problem: Problem) -> Problem {
             &["keys", "callers", "issuers", "overruns", "missing_label"][..],
         ),
     ];
+
     let places = sections.iter().filter(|(_, fields)| fields.contains(&name)).map(|(place, _)| *place);
     let places = Vec::from_iter(places).join(" or ");
     if !places.is_empty() {

@@ -19,7 +19,7 @@ use super::model::problem::ConfigError;
 use super::model::records::RecordsTarget;
 use super::model::scalar::address;
 use super::yaml::setting::{Check, Setting, Text, name};
-use super::{Environment, Pods, Reserve, litellm};
+use super::{Deployment, Environment, Pods, Reserve, TokenSource, litellm};
 use crate::Preset;
 use crate::cluster::{ClusterConfig, KeyRing, Seeds};
 use crate::ledger::MAX_LEAD;
@@ -57,11 +57,13 @@ pub(in crate::config) fn check(
     let named_preset = check.preset(file.preset, litellm.preset.take());
     let preset = flags.running_preset.unwrap_or(named_preset);
     let knows_all_models = !names_litellm || !litellm.deployments.is_empty();
+
     let prices_file = check.pick(&None, "", "QUOTUM_PRICES_FILE", file.prices_file, "prices_file");
     let prices_file = prices_file.or(litellm.money.prices_file.take());
     if prices_file.is_none() {
         litellm.disable_budgets(name);
     }
+
     check.price_fields = litellm.money.price_fields;
     check.slot_fields = litellm.parallel.fields;
     check.problems.extend(litellm.problems);
@@ -69,6 +71,7 @@ pub(in crate::config) fn check(
         let setting = Setting { text: String::new(), place: "environment".into(), field: variable.into() };
         check.reject(&setting, problem);
     }
+
     let names = failover::ModelNames::take(&mut check, &mut file.deployments);
     let (mut deployments, mut weights) = deployment::deployments(&mut check, file.deployments);
     let own_ids: BTreeSet<String> = deployments.iter().map(|deployment| deployment.id.clone()).collect();
@@ -82,6 +85,7 @@ pub(in crate::config) fn check(
         }
         deployments.push(deployment);
     }
+
     for deployment in &mut deployments {
         deployment.reserve = deployment.written_reserve.take().unwrap_or(Reserve::default_for(preset));
     }
@@ -91,17 +95,21 @@ pub(in crate::config) fn check(
     names.apply(&mut check, &mut deployments, knows_all_models);
     auth::check_passthrough(&mut check, &deployments);
     deployment::share_paired_buckets(&mut deployments);
+
     let mut rls = check.envoy(file.rls, flags.is_ratelimit);
     let embedded_stub = deployments.is_empty() && rls.is_none() && !litellm.has_paused;
+
     let node = check.node(file.node.name, flags);
     let state_dir = check.pick(&None, "", "QUOTUM_STATE_DIR", file.node.state_dir, "node.state_dir");
     let state_dir = state_dir.map(|folder| PathBuf::from(folder.text));
     let clock_ahead = check.pick(&None, "", "QUOTUM_CLOCK_AHEAD", file.node.clock_ahead, "node.clock_ahead");
     let clock_ahead = check.within(clock_ahead, (Duration::ZERO, MAX_LEAD));
+
     let gossip = check.gossip(file.gossip, preset, flags);
     if let Some((preset, env)) = preset.zip(env) {
         check.warnings.extend(gossip.choices().warnings(preset, env));
     }
+
     let is_open = file.proxy.open;
     let (network, warnings) = check.network(&mut file.proxy, &litellm.variables, litellm.is_direct);
     let max_callers = check.pick(&None, "", "QUOTUM_MAX_CALLERS", file.node.max_callers, "node.max_callers");
@@ -109,6 +117,7 @@ pub(in crate::config) fn check(
     let mut proxy = check.proxy(file.proxy, litellm.credentials, network, max_callers, flags);
     proxy.default_overruns = preset.map(Into::into).unwrap_or_default();
     check.price(&mut deployments, prices_file.as_ref(), &proxy.callers);
+
     let loopback_by_default = embedded_stub && check.problems.is_empty();
     let admin =
         check.pick(&flags.admin_listen, "--admin-listen", "QUOTUM_ADMIN_LISTEN", file.admin.listen, "admin.listen");
@@ -116,28 +125,35 @@ pub(in crate::config) fn check(
     let admin = check.listen(admin).unwrap_or(admin_default);
     let operators =
         check.pick(&None, "", "QUOTUM_ADMIN_CREDENTIALS_FILE", file.admin.credentials_file, "admin.credentials_file");
-    let admin_credentials_file = operators.inspect(|it| drop(check.credentials(it))).map(|it| it.text.into());
+    if let Some(setting) = &operators {
+        // Only the path is kept. The file is read here to report its errors.
+        check.credentials(setting);
+    }
+    let admin_credentials_file = operators.map(|setting| setting.text.into());
+
     let mut remarks = litellm.warnings;
-    let plain_aws = deployments.iter().filter(|it| {
-        let is_aws = it.access.aws.is_some() || matches!(it.access.token, Some(super::TokenSource::Aws(_)));
-        let host = it.upstream.host().unwrap_or_default();
-        (is_aws || host.contains("bedrock"))
-            && !host.contains("-fips")
-            && check.env.is_some_and(super::model::identity::aws::wants_fips)
-    });
-    remarks.extend(plain_aws.map(|it| {
-        format!("{name}: AWS_USE_FIPS_ENDPOINT does not change the URL of `{}`. Write its FIPS endpoint.", it.id)
-    }));
+    for deployment in &deployments {
+        if is_aws_without_fips(deployment) && check.env.is_some_and(super::model::identity::aws::wants_fips) {
+            let id = &deployment.id;
+            remarks.push(format!(
+                "{name}: AWS_USE_FIPS_ENDPOINT does not change the URL of `{id}`. Write its FIPS endpoint."
+            ));
+        }
+    }
     remarks.extend(wildcards::warnings(&deployments).iter().map(|warning| format!("{name}: {warning}")));
     if let Some(rls) = &mut rls {
         rls.metrics = check.metrics(admin, &mut remarks);
     }
+
     if !check.problems.is_empty() {
         return Err(ConfigError { problems: check.problems });
     }
+
     remarks.extend(litellm.network_warnings);
     remarks.append(&mut check.warnings);
-    remarks.extend(warnings.into_iter().filter(|_| !deployments.is_empty()));
+    if !deployments.is_empty() {
+        remarks.extend(warnings);
+    }
     remarks.extend(proxy.network.blocked(deployments.iter().map(|deployment| &deployment.upstream)));
     if is_open && (proxy.callers_file.is_some() || proxy.credentials_file.is_some()) {
         remarks.push(format!(
@@ -151,14 +167,19 @@ pub(in crate::config) fn check(
              pod has no deployments."
         ));
     }
-    if let Some(RecordsTarget::File(path)) = proxy.usage_log.as_ref().filter(|_| !check.is_offline())
-        && let Some(folder) = path.parent().filter(|it| !it.as_os_str().is_empty() && !it.is_dir())
+    if !check.is_offline()
+        && let Some(RecordsTarget::File(path)) = &proxy.usage_log
+        && let Some(folder) = path.parent()
+        && !folder.as_os_str().is_empty()
+        && !folder.is_dir()
     {
         let folder = folder.display();
         remarks
             .push(format!("{name}: proxy.usage_log: the directory {folder} does not exist. A pod needs it to start."));
     }
-    if let Some(path) = proxy.callers_file.as_ref().filter(|_| !check.is_offline()) {
+    if !check.is_offline()
+        && let Some(path) = &proxy.callers_file
+    {
         remarks.extend(proxy.callers.warnings(path));
         remarks.extend(proxy.callers.model_warnings(path, &deployments));
         if rls.is_some() && deployments.is_empty() && !proxy.callers.describe_slots().is_empty() {
@@ -169,6 +190,7 @@ pub(in crate::config) fn check(
             ));
         }
     }
+
     if state_dir.is_none() {
         remarks.extend(state::warning(name, &proxy.callers, &deployments, rls.as_ref().map(|rls| &rls.rules)));
     }
@@ -176,6 +198,7 @@ pub(in crate::config) fn check(
     if !check.unchecked.is_empty() {
         remarks.push(format!("{name}: not checked offline: {}", check.unchecked.join(", ")));
     }
+
     let mut deployments: Vec<_> = deployments.into_iter().map(Arc::new).collect();
     // `collect` reuses the allocation of the much larger `Deployment` values, and this vector is long-lived.
     deployments.shrink_to_fit();
@@ -197,6 +220,13 @@ pub(in crate::config) fn check(
     })
 }
 
+fn is_aws_without_fips(deployment: &Deployment) -> bool {
+    let access = &deployment.access;
+    let has_aws_credentials = access.aws.is_some() || matches!(access.token, Some(TokenSource::Aws(_)));
+    let host = deployment.upstream.host().unwrap_or_default();
+    (has_aws_credentials || host.contains("bedrock")) && !host.contains("-fips")
+}
+
 impl Check<'_> {
     /// Reads LiteLLM's file.
     fn litellm(&mut self, path: Spanned<String>) -> Option<litellm::Read> {
@@ -205,6 +235,7 @@ impl Check<'_> {
             // The file may contain a master key, so assume that the proxy port requires authentication.
             return Some(litellm::Read { credentials: vec![placeholder_credential()], ..litellm::Read::default() });
         }
+
         let own = (PathBuf::from(&setting.text), super::stamp_of(Path::new(&setting.text)));
         let text = self.read(&setting)?;
         let mut read = litellm::read(&text, &setting.text, self.env);
@@ -232,8 +263,12 @@ impl Check<'_> {
     }
 
     fn gossip(&mut self, file: self::file::Gossip, preset: Option<Preset>, flags: &Flags) -> Gossip {
-        let defaults = preset.into_iter().fold(ClusterConfig::new(Seeds::Alone), ClusterConfig::preset);
+        let mut defaults = ClusterConfig::new(Seeds::Alone);
+        if let Some(preset) = preset {
+            defaults = defaults.preset(preset);
+        }
         let default_lost_pods = preset.map(|preset| preset.values().lost_pods).unwrap_or_default();
+
         let cluster = self.pick(&flags.cluster, "--cluster", "QUOTUM_CLUSTER", file.cluster, "gossip.cluster");
         let cluster = self.parsed(cluster, name).unwrap_or(defaults.cluster);
         let listen =
@@ -252,6 +287,7 @@ impl Check<'_> {
             }
             at => Ok(at),
         });
+
         let key_file = self.pick(
             &flags.gossip_key_file,
             "--gossip-key-file",
@@ -261,15 +297,13 @@ impl Check<'_> {
         );
         let path = key_file.as_ref().map(|setting| PathBuf::from(&setting.text));
         let keys = key_file.and_then(|setting| self.keys(&setting)).unwrap_or_else(KeyRing::unkeyed);
+
         let (seeds, advertise) = self.seeds(file.seeds, flags, listen, advertise);
         let pods = self.pods(file.pods, &seeds);
-        if (seeds != Seeds::Alone || pods.is_some())
-            && !keys.is_keyed()
-            && !file.insecure
-            && !is_loopback(listen)
-            && !self.is_offline()
-            && self.problems.is_empty()
-        {
+        let has_peers = seeds != Seeds::Alone || pods.is_some();
+        let is_unprotected = !keys.is_keyed() && !file.insecure && !is_loopback(listen);
+        // The ring also has no key if the key file was skipped offline, or has an error that is already reported.
+        if has_peers && is_unprotected && !self.is_offline() && self.problems.is_empty() {
             self.problem(
                 Location::UNKNOWN,
                 "gossip.key_file",
@@ -277,6 +311,7 @@ impl Check<'_> {
                  gossip.insecure: true if only trusted hosts can reach the port",
             );
         }
+
         let interval = self.pick(&None, "", "QUOTUM_GOSSIP_INTERVAL", file.interval, "gossip.interval");
         let absent_for = self.pick(&None, "", "QUOTUM_ABSENT_FOR", file.absent_for, "gossip.absent_for");
         let lost_pods = self.pick(&None, "", "QUOTUM_LOST_PODS", file.lost_pods, "gossip.lost_pods");
@@ -314,6 +349,7 @@ impl Check<'_> {
             Spanned::new(entries.join(","), list.referenced, list.defined)
         });
         let picked = self.pick(&flags.seeds, "--seeds", "QUOTUM_SEEDS", joined, "gossip.seeds");
+
         // The file's entries are read one by one, so that an error names its line.
         let entries = match picked.filter(|setting| setting.field != "gossip.seeds") {
             Some(Setting { text, place, field }) => text
@@ -329,14 +365,17 @@ impl Check<'_> {
                 .map(|(i, entry)| self.written(entry, format!("gossip.seeds[{i}]")))
                 .collect::<Vec<_>>(),
         };
+
         let Some(first) = entries.first() else { return (Seeds::Alone, advertise) };
+        // Errors of the list as a whole are reported at the list, not at its first entry.
+        let is_from_file = first.place != "environment" && first.place != "flag";
+        let list_place = if is_from_file { list } else { None };
         let whole = Setting {
             text: String::new(),
-            place: list
-                .filter(|_| first.place != "environment" && first.place != "flag")
-                .unwrap_or(first.place.clone()),
+            place: list_place.unwrap_or(first.place.clone()),
             field: first.field.split('[').next().unwrap_or_default().to_owned(),
         };
+
         let before = self.problems.len();
         for entry in &entries {
             if let Err(error) = Seeds::parse(&[&entry.text]) {
@@ -346,9 +385,11 @@ impl Check<'_> {
         if self.problems.len() > before {
             return (Seeds::Alone, advertise);
         }
+
         let texts: Vec<&str> = entries.iter().map(|entry| entry.text.as_str()).collect();
         let seeds = Seeds::parse(&texts).map_err(|error| self.reject(&whole, error.to_string()));
         let seeds = seeds.unwrap_or(Seeds::Alone);
+
         let Seeds::Static(addresses) = &seeds else { return (seeds, advertise) };
         let advertise = advertise.or_else(|| seeds.own(address_of(listen)));
         match advertise {
@@ -377,6 +418,7 @@ impl Check<'_> {
             }
             Some(_) => {}
         }
+
         (seeds, advertise)
     }
 
@@ -398,10 +440,12 @@ impl Check<'_> {
             );
             return None;
         }
+
         if let Err(message) = kubernetes::check_selector(&setting.text, "quotum") {
             self.reject(&setting, message);
             return None;
         }
+
         match Pods::find(setting.text.clone(), self.env?) {
             Ok(pods) => Some(pods),
             Err(ApiServerError::Namespace(error)) => self.usable(&setting, Err(error)),

@@ -30,9 +30,11 @@ impl Check<'_> {
         let version = self.pick(&None, "", "QUOTUM_UPSTREAM_HTTP", written.upstream_http.take(), "proxy.upstream_http");
         let is_http1 =
             self.parsed(version, |text| settings::choice(text, &[("auto", false), ("1.1", true)])) == Some(true);
+
         let setting = self.pick(&None, "", "QUOTUM_FORWARD_PROXY", written.forward_proxy.take(), "proxy.forward_proxy");
         let chosen = self.parsed(setting, |text| settings::choice(text, &[("environment", false), ("none", true)]));
         let is_direct = chosen.unwrap_or(is_direct);
+
         let Some(process) = self.env else {
             return (Network { is_direct, is_http1, ..Network::default() }, Vec::new());
         };
@@ -40,11 +42,13 @@ impl Check<'_> {
             Some(value) => value.strip_prefix("os.environ/").map_or_else(|| Some(value.to_owned()), process),
             None => process(name),
         };
+
         let mut warnings = Vec::new();
         let proxies = ForwardProxies::read(&env, &mut warnings);
         if is_direct {
             warnings.clear();
         }
+
         let authorities = authorities(&env, &mut warnings);
         (Network { is_direct, is_http1, proxies, authorities }, warnings)
     }
@@ -59,6 +63,7 @@ impl Check<'_> {
         let written = written?;
         let at = written.referenced;
         let file::UpstreamTls { ca, certificate, key } = written.value;
+
         if key.is_some() && certificate.is_none() {
             self.problem(
                 at,
@@ -69,47 +74,60 @@ impl Check<'_> {
         if (ca.is_some() || certificate.is_some()) && upstream.is_some_and(|uri| uri.scheme_str() == Some("http")) {
             self.problem(at, format!("{field}.tls"), "has no effect on an http upstream. Use https, or remove it.");
         }
-        let [ca, certificate, key] = [(ca, "ca"), (certificate, "certificate"), (key, "key")].map(|(text, name)| {
+
+        let mut path_setting = |text: Option<Spanned<String>>, name: &str| {
             let setting = self.written(text?, format!("{field}.tls.{name}"));
             if setting.text.contains("-----BEGIN") {
                 self.reject(&setting, "is PEM text. Save it in a file, and name that file.");
                 return None;
             }
             (!self.skip_if_offline(&setting.field, &setting.text)).then_some(setting)
-        });
+        };
+        let ca = path_setting(ca, "ca");
+        let certificate = path_setting(certificate, "certificate");
+        let key = path_setting(key, "key");
+
         let authorities = ca.and_then(|ca| {
             let found = self.tls_files.authorities(&ca.text, &mut self.files);
             self.usable(&ca, found)
         });
         let client = certificate.and_then(|certificate| {
-            let paths = [certificate.text.as_str(), &key.as_ref().unwrap_or(&certificate).text];
-            let found = self.tls_files.client(paths, &mut self.files);
+            let key = key.as_ref().unwrap_or(&certificate);
+            let found = self.tls_files.client(&certificate.text, &key.text, &mut self.files);
             self.usable(&certificate, found)
         });
+
         Some(Arc::new(UpstreamTls { authorities, client, errors: Vec::new() }))
     }
 }
 
 /// Returns the certificates in `AWS_CA_BUNDLE`, `SSL_CERT_FILE` and `SSL_CERT_DIR`.
 fn authorities(env: Environment<'_>, warnings: &mut Vec<String>) -> Vec<CertificateDer<'static>> {
-    let [bundle, file, directories] =
-        ["AWS_CA_BUNDLE", "SSL_CERT_FILE", "SSL_CERT_DIR"].map(|name| env(name).unwrap_or_default());
-    let paths = directories.split(':').map(|directory| ("SSL_CERT_DIR", directory, true));
-    let mut all = Vec::new();
+    let bundle = env("AWS_CA_BUNDLE").unwrap_or_default();
+    let file = env("SSL_CERT_FILE").unwrap_or_default();
+    let directories = env("SSL_CERT_DIR").unwrap_or_default();
     let files = [("AWS_CA_BUNDLE", bundle.as_str(), false), ("SSL_CERT_FILE", file.as_str(), false)];
+    let paths = directories.split(':').map(|directory| ("SSL_CERT_DIR", directory, true));
+
+    let mut all = Vec::new();
     for (variable, path, is_directory) in files.into_iter().chain(paths) {
         if path.is_empty() {
             continue;
         }
+
         let at = Some(Path::new(path));
-        let found =
-            rustls_native_certs::load_certs_from_paths(at.filter(|_| !is_directory), at.filter(|_| is_directory));
+        let found = if is_directory {
+            rustls_native_certs::load_certs_from_paths(None, at)
+        } else {
+            rustls_native_certs::load_certs_from_paths(at, None)
+        };
         let (usable, _) = rustls::RootCertStore::empty().add_parsable_certificates(found.certs.iter().cloned());
         if let Some(error) = found.errors.first() {
             warnings.push(format!("{variable}: {path} cannot be loaded completely: {error}. Correct or unset it."));
         } else if usable == 0 {
             warnings.push(format!("{variable}: {path} contains no usable certificate in PEM. Correct or unset it."));
         }
+
         all.extend(found.certs);
     }
     all

@@ -30,9 +30,11 @@ impl Check<'_> {
         let credentials_file = credentials.as_ref().map(|setting| PathBuf::from(&setting.text));
         let mut credentials = credentials.map(|setting| self.credentials(&setting)).unwrap_or_default();
         credentials.extend_from_slice(&fixed_credentials);
+
         let callers = file.callers_file.map(|text| self.written(text, "proxy.callers_file"));
         let callers_file = callers.as_ref().map(|setting| PathBuf::from(&setting.text));
         let callers = callers.map(|setting| self.callers(&setting)).unwrap_or_default();
+
         let is_protected = file.open || !credentials.is_empty() || callers_file.is_some();
         let setting =
             self.pick(&flags.proxy_listen, "--proxy-listen", "QUOTUM_PROXY_LISTEN", file.listen, "proxy.listen");
@@ -52,6 +54,7 @@ impl Check<'_> {
                  proxy.credentials_file, or set proxy.open: true to allow unauthenticated access",
             );
         }
+
         let tls = file.tls.and_then(|tls| self.tls(tls));
         let upstream_ca = file.upstream_ca.map(|text| self.written(text, "proxy.upstream_ca"));
         let upstream_ca = upstream_ca.and_then(|setting| {
@@ -62,7 +65,9 @@ impl Check<'_> {
             let found = secret_files::read(path).and_then(|bytes| secret_files::authorities(path, &bytes));
             self.usable(&setting, found)
         });
+
         let cors_origins = file.cors_origins.map(|list| self.origins(list.value)).unwrap_or_default();
+
         let defaults = Bounds::default();
         let max_header_bytes = file.max_header_bytes.map(|text| self.written(text, "proxy.max_header_bytes"));
         let max_header_bytes = self.parsed(max_header_bytes, |text| match size(text)? {
@@ -78,6 +83,7 @@ impl Check<'_> {
                 "`{text}` is less than the {max_body} bytes of proxy.max_body. Make it at least that large"
             )),
         });
+
         let hour = Duration::from_secs(3_600);
         let linger = self.pick(&None, "", "QUOTUM_LINGER", file.linger, "proxy.linger");
         let linger = self.within(linger, (Duration::ZERO, hour));
@@ -85,6 +91,7 @@ impl Check<'_> {
         let drain = self.within(drain, (Duration::from_secs(1), hour * 24));
         let usage_log = self.pick(&None, "", "QUOTUM_USAGE_LOG", file.usage_log, "proxy.usage_log");
         let usage_log = self.parsed(usage_log, RecordsTarget::parse).flatten();
+
         let times = file.timeouts;
         Proxy {
             listen: listen.unwrap_or(if is_protected { Listen::Everywhere(PROXY_PORT) } else { loopback(PROXY_PORT) }),
@@ -156,6 +163,7 @@ impl Check<'_> {
             self.problem(at, "proxy.tls", message);
             return None;
         };
+
         let unseen = [&certificate, &key].map(|setting| self.skip_if_offline(&setting.field, &setting.text));
         if unseen.contains(&true) {
             return None;
@@ -172,6 +180,7 @@ impl Check<'_> {
         });
         let chain = self.usable(certificate, chain);
         let secret = self.usable(key, secret_files::read(&pair.key));
+
         let certified = pair.parse(&[chain?, secret?]);
         Some(Tls { certified: self.usable(key, certified)?, pair })
     }
@@ -199,7 +208,7 @@ impl Check<'_> {
 fn origin(text: &str) -> Result<HeaderValue, String> {
     let uri: Option<Uri> = text.parse().ok();
     let is_origin = uri.is_some_and(|uri| uri.scheme().is_some() && !text.ends_with('/') && uri.path() == "/");
-    let value = HeaderValue::from_str(text).ok().filter(|_| is_origin || text == "*");
+    let value = if is_origin || text == "*" { HeaderValue::from_str(text).ok() } else { None };
     value.ok_or_else(|| {
         format!("`{text}` is not a valid origin. Write it like https://chat.example.invalid, or `*` to allow any")
     })

@@ -21,10 +21,12 @@ pub(super) fn warning(
     let of_callers = of_callers.flat_map(|(quotas, budgets)| {
         quotas.iter().map(|quota| quota.window()).chain(budgets.iter().map(|budget| budget.window()))
     });
+
     let shared = deployments.iter().flat_map(|deployment| &deployment.dollars.budgets);
     let windows = of_callers.chain(shared.flat_map(|shared| &shared.limits).map(|budget| budget.window()));
     let of_envoy = rules.into_iter().flat_map(|rules| rules.0.values()).map(|level| level.longest_window());
     let longest = windows.map(|window| Duration::from_millis(window.ms().get())).chain(of_envoy).max()?;
+
     (longest > DAY).then(|| {
         format!(
             "{name}: a per-caller limit or a budget has a window longer than a day, but there is no state directory. \

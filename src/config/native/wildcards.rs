@@ -23,28 +23,36 @@ pub(super) fn apply(deployment: &mut Deployment) {
 
 /// Returns warnings about patterns that match less, or more, than their author probably expects.
 pub(super) fn warnings(all: &[Deployment]) -> BTreeSet<String> {
-    let own = || all.iter().filter(|it| it.access.litellm.is_none() && it.model.contains('*'));
-    let mut patterns: Vec<_> = all.iter().filter_map(|it| Some((it.access.wildcard.clone()?, it))).collect();
+    let own = || all.iter().filter(|deployment| deployment.access.litellm.is_none() && deployment.model.contains('*'));
+    let mut patterns: Vec<_> =
+        all.iter().filter_map(|deployment| Some((deployment.access.wildcard.clone()?, deployment))).collect();
     patterns.sort_by_key(|(wildcard, _)| std::cmp::Reverse(wildcard.specificity()));
+
     let mut warnings = BTreeSet::new();
-    for it in own() {
-        let name = it.model.escape_debug();
-        if it.access.wildcard.is_none() {
+    for deployment in own() {
+        let name = deployment.model.escape_debug();
+        if deployment.access.wildcard.is_none() {
             warnings.insert(format!(
                 "the `*` in `{name}` is no wildcard, and matches only itself. Write a pattern in `model`, with no `*` or \
                  just as many in `upstream_model`."
             ));
             continue;
         }
-        let is_here = |other: &Deployment| origin(&other.upstream) == origin(&it.upstream);
-        let serves = |name: String| pattern::find(&patterns, &name).is_some_and(|(_, found)| found.id == it.id);
-        let limited = all.iter().filter(|other| !it.is_limited() && other.is_limited() && is_here(other));
+
+        let is_here = |other: &Deployment| origin(&other.upstream) == origin(&deployment.upstream);
+        let serves = |name: String| pattern::find(&patterns, &name).is_some_and(|(_, found)| found.id == deployment.id);
+        let limited = all.iter().filter(|other| !deployment.is_limited() && other.is_limited() && is_here(other));
         let limited = limited.map(|other| other.upstream_model.as_ref().unwrap_or(&other.model).as_str());
-        for model in limited.clone().filter(|model| !model.contains('*') && all.iter().all(|it| it.model != *model)) {
-            warnings.extend(serves(model.to_owned()).then(|| {
-                format!("the wildcard `{name}` serves `{model}` without its limit. Add that name to the `aliases` of its deployment.")
-            }));
+        let is_unlisted = |model: &&str| !model.contains('*') && all.iter().all(|other| other.model != *model);
+        for model in limited.clone().filter(is_unlisted) {
+            if serves(model.to_owned()) {
+                warnings.insert(format!(
+                    "the wildcard `{name}` serves `{model}` without its limit. Add that name to the `aliases` of its \
+                     deployment."
+                ));
+            }
         }
+
         let escaping: BTreeSet<&str> = limited
             .filter(|model| !model.contains('*') && DATES.iter().any(|date| serves(format!("{model}{date}"))))
             .collect();
@@ -56,9 +64,10 @@ pub(super) fn warnings(all: &[Deployment]) -> BTreeSet<String> {
                 Vec::from_iter(escaping.iter().copied()).join(", ")
             ));
         }
+
         let mut passing = all.iter().filter(|other| other.access.is_passthrough && !is_here(other));
-        if it.model == "*"
-            && it.access.is_passthrough
+        if deployment.model == "*"
+            && deployment.access.is_passthrough
             && let Some(other) = passing.next()
         {
             warnings.insert(format!(
@@ -69,5 +78,6 @@ pub(super) fn warnings(all: &[Deployment]) -> BTreeSet<String> {
             ));
         }
     }
+
     warnings
 }

@@ -68,12 +68,14 @@ pub(in crate::config) fn parse_with<T: DeserializeOwned + Default>(
             Ok(_) => break,
             Err(error) => error,
         };
+
         let at = error.location().filter(|at| at.line() > 0);
         let problem = problem(&rest, name, &error, at);
         if problems.contains(&problem) {
             break;
         }
         problems.push(problem);
+
         if text.len() > LARGE_FILE_BYTES {
             break;
         }
@@ -81,12 +83,14 @@ pub(in crate::config) fn parse_with<T: DeserializeOwned + Default>(
             // The rest of the file would be misparsed because of this line.
             break;
         }
+
         // The parser stops at the first error. To find the next one, remove the invalid field and parse again.
         match at.and_then(|at| without_field(&rest, at)) {
             Some(shorter) => rest = shorter.into(),
             None => break,
         }
     }
+
     Err(problems)
 }
 
@@ -98,6 +102,7 @@ fn problem(text: &str, name: &str, error: &Error, at: Option<Location>) -> Probl
         if text.len() > LARGE_FILE_BYTES { Some("(this line)".into()) } else { location::field_at(text, at, is_name) }
     };
     let field = at.and_then(path).unwrap_or_else(|| "(the file)".into());
+
     let message = yaml::message(error);
     let message = at.and_then(|at| limits_line(text, at, &message)).unwrap_or_else(|| explain(&message, &field));
     let message = at.and_then(|at| paste_error(text, at.line())).unwrap_or(message);
@@ -109,10 +114,12 @@ fn limits_line(text: &str, at: Location, message: &str) -> Option<String> {
     let (name, known) = message.strip_prefix("unknown field `")?.split_once('`')?;
     let is_named = |short: &str| name.trim_end_matches("_limit").eq_ignore_ascii_case(short);
     let (_, unit, window) = FOREIGN_LIMITS.iter().find(|(short, ..)| is_named(short) && known.contains(" limits"))?;
+
     let line = text.lines().nth(usize::try_from(at.line() - 1).ok()?)?;
     let field: String = line.chars().skip(usize::try_from(at.column()).ok()?).collect();
     let value = field.split_once(':').and_then(|(_, rest)| rest.split(['}', '#']).next()?.split(", ").next());
     let amount = value.and_then(whole_amount).map_or_else(|| "N".to_owned(), |amount| amount.to_string());
+
     Some(format!(
         "unknown field `{name}`. Write `limits: [{{ unit: {unit}, amount: {amount}, {window} }}]` instead, with any other \
          limits in the same list"
@@ -125,16 +132,17 @@ pub(in crate::config) fn paste_error(text: &str, line: u64) -> Option<String> {
     let last = usize::try_from(line).ok()?;
     let mut lines = text.lines().enumerate().take(last + 1).skip(last.saturating_sub(2)).collect::<Vec<_>>();
     lines.reverse();
+
     lines.into_iter().find_map(|(number, line)| {
         let indent = &line[..line.len() - line.trim_start().len()];
-        let what = match line {
-            _ if line.contains(['\u{a0}', '\u{3000}', '\u{202f}']) => {
-                "contains a non-breaking or wide space, often copied from a web page. Replace it with a normal \
-                 space"
-            }
-            _ if indent.contains('\t') => "is indented with a tab. Use spaces",
-            _ if line.starts_with("```") => "is a Markdown code fence, not YAML. Remove it",
-            _ => return None,
+        let what = if line.contains(['\u{a0}', '\u{3000}', '\u{202f}']) {
+            "contains a non-breaking or wide space, often copied from a web page. Replace it with a normal space"
+        } else if indent.contains('\t') {
+            "is indented with a tab. Use spaces"
+        } else if line.starts_with("```") {
+            "is a Markdown code fence, not YAML. Remove it"
+        } else {
+            return None;
         };
         Some(format!("line {} {what}", number + 1))
     })
@@ -152,6 +160,7 @@ fn without_field(text: &str, at: Location) -> Option<String> {
     if !is_field || line.matches(['[', '{']).count() != line.matches([']', '}']).count() {
         return None;
     }
+
     let kept = line[..depth].trim_end().to_owned();
     lines[first] = kept;
     for line in &mut lines[first + 1..] {
@@ -161,6 +170,7 @@ fn without_field(text: &str, at: Location) -> Option<String> {
         }
         line.clear();
     }
+
     Some(lines.join("\n"))
 }
 
@@ -190,6 +200,7 @@ pub(in crate::config) fn explain(message: &str, field: &str) -> String {
     if message.starts_with("duplicate mapping key") {
         return "duplicate: this field appears twice. Remove one of them".into();
     }
+
     let Some((problem, known)) = message.split_once(", expected one of ") else { return message.to_owned() };
     let other = FOREIGN_FIELDS
         .iter()
@@ -197,6 +208,7 @@ pub(in crate::config) fn explain(message: &str, field: &str) -> String {
     if let Some((_, right)) = other {
         return format!("{problem}. Write {right} instead");
     }
+
     let alike = known.split(", ").map(|known| known.trim_matches('`')).find(|known| is_similar(known, name));
     alike.map_or_else(|| message.to_owned(), |known| format!("{problem}; did you mean {known}?"))
 }

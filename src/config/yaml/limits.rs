@@ -63,6 +63,7 @@ pub(in crate::config) fn quotas_and_buckets(
     if written.value.is_empty() {
         check.problem(written.referenced, path, format!("is empty. Write {EXAMPLE}"));
     }
+
     let mut quotas: Vec<Quota> = Vec::new();
     let mut buckets = Vec::new();
     for (i, limit) in written.value.into_iter().enumerate().filter(|(_, limit)| !is_budget(&limit.value)) {
@@ -70,6 +71,7 @@ pub(in crate::config) fn quotas_and_buckets(
         let field = format!("{field}.limits[{i}]");
         let has_explicit_kind = names_kind(&limit.value);
         let Some(quota) = quota(&mut Section { check, path: &field, at }, limit.value, profile) else { continue };
+
         if quota.kind().is_for_callers_only() && field.starts_with("deployments") {
             let message = format!(
                 "a deployment can have a limit per {} only in dollars (unit: usd). For {}, use kind: day, or a fixed \
@@ -80,7 +82,10 @@ pub(in crate::config) fn quotas_and_buckets(
             check.problem(at, format!("{field}.kind"), message);
             continue;
         }
-        buckets.extend(paired_bucket(quota).filter(|_| profile.pairs_buckets() && !has_explicit_kind));
+
+        if profile.pairs_buckets() && !has_explicit_kind {
+            buckets.extend(paired_bucket(quota));
+        }
         if quotas.iter().any(|other| same_window(*other, quota)) {
             let message =
                 format!("duplicates an earlier limit on {} with the same window. Remove one of them", quota.unit());
@@ -89,6 +94,7 @@ pub(in crate::config) fn quotas_and_buckets(
             quotas.push(quota);
         }
     }
+
     quotas.shrink_to_fit(); // Long-lived, and there may be 10,000 of these vectors.
     buckets.retain(|bucket| !quotas.iter().any(|quota| same_window(*quota, *bucket)));
     (quotas, buckets)
@@ -109,25 +115,31 @@ fn same_window(one: Quota, other: Quota) -> bool {
 /// Parses one limit. Without a `kind`, it gets the provider's default kind.
 fn quota(section: &mut Section<'_, '_>, written: Limit, profile: &Profile) -> Option<Quota> {
     let names_kind = names_kind(&written);
-    let (amount_at, window_at) = (section.locate(&written.amount), section.locate(&written.window));
+    let amount_at = section.locate(&written.amount);
+    let window_at = section.locate(&written.window);
+
     let units = Vec::from_iter(Unit::ALL.iter().map(|unit| unit.name()).chain(["usd"])).join(", ");
     let unit = section.required("unit", written.unit, &format!("one of: {units}"));
     let unit = section
         .get("unit", unit, |text| Unit::from_name(text).ok_or_else(|| format!("`{text}` is not one of: {units}")));
+
     let amount = section.required("amount", written.amount, "the number of units allowed per window, at least 1");
     let amount = section.get("amount", amount, |text| match integer(text)? {
         positive @ 1.. => Ok(positive.unsigned_abs()),
         amount => Err(format!("{amount} would let nothing through. A limit must be at least 1")),
     });
+
     let kind_at = section.locate(&written.kind);
     let beside = [("parts", written.parts), ("burst", written.burst), ("time_zone", written.time_zone)];
     let kind = kind(written.kind, beside).and_then(|kind| require_callers_burst(kind, section.path));
     let kind = kind.map_err(|message| section.problem("kind", kind_at, message)).ok();
+
     let window = match written.window {
         // If the kind is invalid, we cannot tell whether a window is required.
         None => section.required("window", calendar_length(kind?), "the window length, such as 60s"),
         window => section.get("window", window, duration),
     };
+
     let kind = kind?;
     let quota = Quota::new(unit?, amount?, window?).and_then(|quota| kind.apply(quota)).map_err(|error| {
         let (at, part) = match error {
@@ -138,6 +150,7 @@ fn quota(section: &mut Section<'_, '_>, written: Limit, profile: &Profile) -> Op
         section.problem(part, at, error.to_string());
     });
     let quota = quota.ok()?;
+
     let quota = if names_kind { quota } else { profile.with_default_kind(quota) };
     Some(if written.at_once { quota.at_once() } else { quota })
 }
@@ -173,20 +186,26 @@ pub(in crate::config) fn budgets(
     let mut budgets: Vec<Budget> =
         limits.filter_map(|(i, limit)| budget(check, limit, &format!("{field}.limits[{i}]"))).collect();
     budgets.sort();
+
     let owner = if field.starts_with("deployments") { "deployment" } else { "caller" };
-    if let Some(error) = Budgets::check(owner, &budgets).err().filter(|_| !budgets.is_empty()) {
+    if !budgets.is_empty()
+        && let Err(error) = Budgets::check(owner, &budgets)
+    {
         check.problem(written.referenced, format!("{field}.limits"), error.to_string());
     }
     budgets
 }
 
 fn budget(check: &mut Check<'_>, limit: &Spanned<Limit>, field: &str) -> Option<Budget> {
-    let (section, written) = (&mut Section { check, path: field, at: limit.referenced }, &limit.value);
+    let section = &mut Section { check, path: field, at: limit.referenced };
+    let written = &limit.value;
+
     let amount = section.required("amount", written.amount.clone(), "the dollars allowed per window, such as 200");
     let amount = section.get("amount", amount, |text| {
         let dollars = number(text).and_then(Usd::from_dollars);
         dollars.ok_or_else(|| format!("`{text}` is not an amount of dollars. Write a number such as 200 or 0.5"))
     });
+
     let json = |tree: &Option<Spanned<Tree>>| tree.as_ref().map(|tree| json_of(&tree.value));
     let beside = [("parts", &written.parts), ("burst", &written.burst), ("time_zone", &written.time_zone)];
     let beside: Vec<_> = beside.into_iter().filter_map(|(name, value)| Some((name, json(value)?))).collect();
@@ -195,11 +214,13 @@ fn budget(check: &mut Check<'_>, limit: &Spanned<Limit>, field: &str) -> Option<
     let kind = terms::budget_kind(json(&written.kind).as_ref(), beside, zone);
     let kind = kind.and_then(|kind| require_callers_burst(kind, field));
     let kind = kind.map_err(|message| section.problem("kind", section.locate(&written.kind), message)).ok()?;
+
     let hint = "the window's length, such as 1h, or `kind: month` instead";
     let window = match written.window.clone() {
         None => section.required("window", calendar_length(kind), hint),
         window => section.get("window", window, duration),
     };
+
     let burst = NonZeroU64::new(amount?.micros()).unwrap_or(NonZeroU64::MIN);
     let kind = kind.complete().unwrap_or(WindowKind::Bucket { burst });
     let budget = Budget::new(amount?, window?, kind).map_err(|error| {
@@ -216,7 +237,7 @@ fn budget(check: &mut Check<'_>, limit: &Spanned<Limit>, field: &str) -> Option<
 /// Returns the nominal length of a calendar window, which needs no `window`.
 fn calendar_length(kind: WrittenKind) -> Option<Duration> {
     let kind = kind.complete()?;
-    kind.nominal_length().filter(|_| kind.zone().is_some()).map(WindowLength::duration)
+    if kind.zone().is_some() { kind.nominal_length().map(WindowLength::duration) } else { None }
 }
 
 /// Parses a number of dollars, which may have a dollar sign.
@@ -239,13 +260,13 @@ pub(in crate::config) fn slot_wait(
     parent: &str,
 ) -> Option<Duration> {
     let field = format!("{parent}.wait");
-    if let Some(written) = written.as_ref().filter(|_| !has_slots) {
+    if !has_slots && let Some(written) = &written {
         let message = "needs `max_parallel_requests` beside it. To wait for tokens, set `wait` on the deployment";
         check.problem(written.referenced, field.clone(), message);
     }
-    written
-        .is_some()
-        .then(|| check.duration(written, &field, Duration::ZERO, (Duration::ZERO, Duration::from_secs(600))))
+
+    let range = (Duration::ZERO, Duration::from_secs(600));
+    written.is_some().then(|| check.duration(written, &field, Duration::ZERO, range))
 }
 
 pub(in crate::config) fn slots_path(parent: &str) -> String {

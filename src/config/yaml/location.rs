@@ -15,6 +15,7 @@ pub(in crate::config) fn field_at(text: &str, at: Location, is_name: bool) -> Op
     let mut options = super::options(text, DuplicateKeyPolicy::PassThrough);
     options.non_finite_float_policy = NonFiniteFloatPolicy::AsString;
     let root: Node = serde_saphyr::from_str_with_options(text, options).ok()?;
+
     let mut search = Search { at: (at.line(), at.column()), is_name, found: None };
     search.visit(&root, "");
     search.found
@@ -42,9 +43,10 @@ impl Search {
                     let is_plain = !name.value.is_empty()
                         && name.value.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
                     let dot = if path.is_empty() { "" } else { "." };
-                    match is_plain {
-                        true => self.enter(value, at, format!("{path}{dot}{}", name.value)),
-                        false => self.begin(at, path),
+                    if is_plain {
+                        self.enter(value, at, format!("{path}{dot}{}", name.value));
+                    } else {
+                        self.begin(at, path);
                     }
                 }
             }

@@ -20,6 +20,7 @@ pub(in crate::config) fn options(text: &str, duplicate_keys: DuplicateKeyPolicy)
     let values = SPARE_VALUES + text.len().min(MAX_BYTES);
     // A list or mapping has a start and an end.
     let events = 2 * values;
+
     serde_saphyr::options! {
         // A snippet of the file could show a key.
         with_snippet: false,
@@ -45,6 +46,7 @@ pub(in crate::config) fn message(error: &serde_saphyr::Error) -> String {
     let rendered = error.render();
     let line = rendered.lines().next().unwrap_or("not YAML");
     let message = line.split(" at line ").next().unwrap_or(line);
+
     if message.contains("budget breached: Depth") {
         "is nested more than 64 levels deep".into()
     } else if message.contains("budget breached") || message.contains("alias replay") {

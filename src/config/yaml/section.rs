@@ -1,5 +1,6 @@
 //! A cursor into a file that knows its path, so that reading a field takes one line.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use serde_saphyr::{Location, Spanned};
@@ -58,12 +59,14 @@ impl Section<'_, '_> {
         &mut self,
         name: &str,
         written: Text,
-        (min, max): (i64, i64),
+        range: RangeInclusive<i64>,
     ) -> Option<T> {
         let referenced = self.locate(&written);
         let value = self.get(name, written, super::setting::integer)?;
-        let number = Some(value).filter(|it| (min..=max).contains(it)).and_then(|it| it.try_into().ok());
+
+        let number = if range.contains(&value) { value.try_into().ok() } else { None };
         if number.is_none() {
+            let (min, max) = range.into_inner();
             self.problem(name, referenced, format!("{value} is out of range; it must lie between {min} and {max}"));
         }
         number

@@ -117,10 +117,13 @@ impl Check<'_> {
         if let Some(text) = flag {
             return Some(Setting { text: text.clone(), place: "flag".into(), field: flag_name.into() });
         }
+
         if let Some(text) = self.variable(variable) {
             let is_same =
-                |written: &str| written == text || duration(written).is_ok_and(|it| duration(&text) == Ok(it));
-            if let Some(written) = file.filter(|written| !is_same(&written.value)) {
+                |written: &str| written == text || duration(written).is_ok_and(|length| duration(&text) == Ok(length));
+            if let Some(written) = file
+                && !is_same(&written.value)
+            {
                 self.warnings.push(format!(
                     "{}: `{field}: {}` has no effect, because {variable}={text} overrides it. Change or unset the \
                      variable.",
@@ -130,6 +133,7 @@ impl Check<'_> {
             }
             return Some(Setting { text, place: "environment".into(), field: variable.into() });
         }
+
         file.map(|text| self.written(text, field))
     }
 
@@ -176,8 +180,7 @@ impl Check<'_> {
         min: i64,
     ) -> Option<T> {
         let written = written?;
-        let number = Some(written.value).filter(|number| (min..=1_000_000).contains(number));
-        let number = number.and_then(|number| number.try_into().ok());
+        let number = if (min..=1_000_000).contains(&written.value) { written.value.try_into().ok() } else { None };
         if number.is_none() {
             let message = format!("{} is out of range; it must lie between {min} and 1000000", written.value);
             self.problem(written.referenced, field, message);
@@ -237,16 +240,18 @@ impl Check<'_> {
     /// Returns the result of reading the file that a setting refers to. A failure is recorded as an error of that
     /// setting.
     pub(in crate::config) fn usable<T>(&mut self, setting: &Setting, found: Result<T, FileError>) -> Option<T> {
-        found
-            .map_err(|error| {
-                self.problems.push(Problem {
-                    place: setting.place.clone(),
-                    field: setting.field.clone(),
-                    message: error.to_string(),
-                    unreadable: matches!(error, FileError::Unreadable(..)),
-                });
-            })
-            .ok()
+        let error = match found {
+            Ok(value) => return Some(value),
+            Err(error) => error,
+        };
+
+        self.problems.push(Problem {
+            place: setting.place.clone(),
+            field: setting.field.clone(),
+            message: error.to_string(),
+            unreadable: matches!(error, FileError::Unreadable(..)),
+        });
+        None
     }
 }
 

@@ -129,6 +129,7 @@ impl TokenSource {
             Tree::Number(number) => Some(number.to_string()),
             _ => None,
         };
+
         let words: Vec<String> = match written {
             Tree::List(words) => words.iter().map(|written| word(&written.value)).collect::<Option<_>>()?,
             Tree::Text(line) => ["sh", "-c", line].map(str::to_owned).to_vec(),

@@ -36,27 +36,35 @@ impl ModelGroups {
         serving: Option<&Deployment>,
         all: impl Iterator<Item = &'a Deployment>,
     ) -> Option<&Arc<str>> {
-        let label = serving.map_or(requested.into(), |it| it.charged_model(requested));
+        let label = serving.map_or(requested.into(), |deployment| deployment.charged_model(requested));
         let listed = self.find(|listed| matches(listed, &label));
-        if listed.is_some() || serving.is_some_and(|it| it.access.wildcard.is_none()) {
+        if listed.is_some() || serving.is_some_and(|deployment| deployment.access.wildcard.is_none()) {
             return listed;
         }
+
         // The upstream gets this name as the caller spells it, and may accept it with a provider's prefix or a variant.
-        let listed = self.0.iter().flat_map(|(group, models)| models.names().map(move |it| (normalized(it), group)));
-        let (listed, all) = (Vec::from_iter(listed), Vec::from_iter(all));
+        let listed =
+            self.0.iter().flat_map(|(group, models)| models.names().map(move |name| (normalized(name), group)));
+        let listed = Vec::from_iter(listed);
+        let all = Vec::from_iter(all);
         shorter_forms(&normalized(&label)).iter().find_map(|id| {
             let bare = last_segment(id);
-            let with_route = serving.map(|it| it.model.to_ascii_lowercase().replacen('*', id, 1)).unwrap_or_default();
+            let with_route =
+                serving.map(|route| route.model.to_ascii_lowercase().replacen('*', id, 1)).unwrap_or_default();
             let spellings = [id, bare, bare.split(':').next().unwrap_or(bare), &with_route];
-            let by_name = listed.iter().find(|(listed, _)| spellings.iter().any(|it| matches(listed, it)));
-            by_name.map(|(_, group)| *group).or_else(|| {
-                let sends_it = |it: &&&Deployment| {
-                    it.upstream_model.as_deref().is_some_and(|sent| last_segment(sent).eq_ignore_ascii_case(bare))
-                };
-                all.iter()
-                    .filter(sends_it)
-                    .find_map(|it| self.find(|listed| matches(listed, &it.charged_model(&it.model))))
-            })
+            let by_name = listed.iter().find(|(listed, _)| spellings.iter().any(|spelling| matches(listed, spelling)));
+            by_name.map(|(_, group)| *group).or_else(|| self.of_upstream_model(bare, &all))
+        })
+    }
+
+    /// Returns the first group among the deployments whose upstream model ends in the segment `bare`.
+    fn of_upstream_model(&self, bare: &str, all: &[&Deployment]) -> Option<&Arc<str>> {
+        all.iter().find_map(|deployment| {
+            let sent = deployment.upstream_model.as_deref()?;
+            if !last_segment(sent).eq_ignore_ascii_case(bare) {
+                return None;
+            }
+            self.find(|listed| matches(listed, &deployment.charged_model(&deployment.model)))
         })
     }
 
@@ -69,7 +77,7 @@ impl ModelGroups {
         let own = self.of(&deployment.model, Some(deployment), std::iter::empty());
         let may_contain = move |(name, models): &&(Arc<str>, AllowedModels)| {
             own == Some(name)
-                || (deployment.access.wildcard.is_some() && models.names().any(|it| is_served(it, deployment)))
+                || (deployment.access.wildcard.is_some() && models.names().any(|listed| is_served(listed, deployment)))
         };
         self.0.iter().filter(may_contain).map(|(name, _)| &**name)
     }
@@ -86,20 +94,30 @@ impl ModelGroups {
         if self.is_empty() {
             return Vec::new();
         }
-        let serving = BTreeMap::from_iter(all.iter().rev().map(|it| (it.model.as_str(), *it)));
+
+        let serving = BTreeMap::from_iter(all.iter().rev().map(|deployment| (deployment.model.as_str(), *deployment)));
         let group_of = |model: &str| self.of(model, serving.get(model).copied(), all.iter().copied());
-        let in_use = BTreeSet::from_iter(all.iter().flat_map(|it| self.at(it)));
+        let in_use = BTreeSet::from_iter(all.iter().flat_map(|deployment| self.at(deployment)));
+
         // For each group, the first fallback that leads into it from outside.
         let mut fallbacks = BTreeMap::new();
-        for (from, to) in all.iter().flat_map(|it| it.failing.fallbacks.iter().map(|to| (&it.model, to))) {
-            if let Some(group) = group_of(to).filter(|group| group_of(from) != Some(group)) {
-                fallbacks.entry(group).or_insert((from, to));
+        for deployment in all {
+            let from = &deployment.model;
+            for to in &deployment.failing.fallbacks {
+                if let Some(group) = group_of(to)
+                    && group_of(from) != Some(group)
+                {
+                    fallbacks.entry(group).or_insert((from, to));
+                }
             }
         }
+
         let mut warnings = Vec::new();
         for (name, models) in &self.0 {
             let place = format!("{}: model_groups.{}", path.display(), name.escape_debug());
-            if let Some(model) = models.names().find(|listed| !all.iter().any(|it| is_served(listed, it))) {
+            if let Some(model) =
+                models.names().find(|listed| !all.iter().any(|deployment| is_served(listed, deployment)))
+            {
                 let model = model.escape_debug();
                 warnings.push(format!(
                     "{place}: `{model}` matches no deployment. Use the `model` of a deployment, not an alias."
@@ -114,7 +132,9 @@ impl ModelGroups {
                 ));
             }
         }
-        warnings.extend(BTreeSet::from_iter(all.iter().filter_map(|it| self.renamed_warning(path, it))));
+
+        warnings
+            .extend(BTreeSet::from_iter(all.iter().filter_map(|deployment| self.renamed_warning(path, deployment))));
         warnings
     }
 
@@ -123,7 +143,10 @@ impl ModelGroups {
         self.0.iter().filter_map(|(name, models)| {
             let mut owners = models.names().filter_map(|model| Some((model, self.find(|listed| matches(listed, model))?)));
             let (model, earlier) = owners.find(|(_, owner)| *owner != name)?;
-            let [name, model, earlier] = [&**name, model, &**earlier].map(str::escape_debug);
+
+let name = name.escape_debug();
+let model = model.escape_debug();
+let earlier = earlier.escape_debug();
             Some(format!(
                 "{}: model_groups.{name}: `{model}` is not in this group, because the earlier group `{earlier}` matches it \
                  too. Put the narrower group first.",
@@ -138,11 +161,13 @@ impl ModelGroups {
         if access.wildcard.is_some() || access.alias_of.is_some() {
             return None;
         }
+
         let sent = upstream_model.as_ref().unwrap_or(model);
         let group = self.of(sent, None, std::iter::empty())?;
         (self.of(model, Some(deployment), std::iter::empty()) != Some(group)).then(|| {
             let sent = if sent == model { String::new() } else { format!(" `{}`", sent.escape_debug()) };
-            let (group, model) = (group.escape_debug(), model.escape_debug());
+let group = group.escape_debug();
+let model = model.escape_debug();
             format!(
                 "{}: model_groups.{group}: a deployment of `{model}` runs{sent} outside this group's limits, because the \
                  group follows a deployment's `model`. Add `{model}` to the group.",

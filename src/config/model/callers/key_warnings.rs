@@ -20,6 +20,7 @@ impl Callers {
         keys.retain(|(time, ..)| time.duration_since(now) <= SignedDuration::from_hours(24 * NOTICE_DAYS));
         keys.sort_by_key(|(time, ..)| *time);
         let (expired, soon) = keys.split_at(keys.partition_point(|(time, ..)| *time <= now));
+
         let groups = [
             (expired, "have expired".to_owned(), "Remove their entries, or change `expires`"),
             (soon, format!("expire within {NOTICE_DAYS} days"), "Replace them, or change `expires`"),
@@ -36,24 +37,38 @@ impl Callers {
         let rules =
             self.rules_at(Timestamp::now()).filter(|rule| rule.has_limits() || rule.max_parallel_requests.is_some());
         let (general, listing): (Vec<_>, Vec<_>) = rules.partition(|rule| rule.only.is_empty());
-        general.first().or(listing.first())?;
+        if general.is_empty() && listing.is_empty() {
+            return None;
+        }
+
         let mut patterns = BTreeMap::<_, Vec<_>>::new();
-        listing.iter().for_each(|rule| patterns.entry(&rule.labels).or_default().extend(rule.patterns()));
+        for rule in &listing {
+            patterns.entry(&rule.labels).or_default().extend(rule.patterns());
+        }
+
+        // Returns whether a general rule or a pattern can apply to a caller with the labels `own`.
         let mut indexes = BTreeMap::new();
         let mut has_rule = |own: BTreeSet<&str>, key: Option<&KeyEntry>| {
-            let has = |label: &String| own.contains(&**label) || self.model_groups.define(label);
+            let has_label = |label: &String| own.contains(&**label) || self.model_groups.define(label);
+            if general.iter().any(|rule| rule.labels.iter().all(has_label)) {
+                return true;
+            }
+
+            // Only the values that a key fixes are compared. A gateway's header or a JWT can supply any value.
             let fixed = |label: &String| key.filter(|key| !key.headers.contains_key(label))?.labels.get(label);
-            general.iter().any(|rule| rule.labels.iter().all(has))
-                || patterns.iter().filter(|(labels, _)| labels.iter().all(has)).any(|(labels, entries)| {
-                    let index = indexes.entry((*labels, Vec::from_iter(labels.iter().map(|it| fixed(it).is_some()))));
-                    let index = index.or_insert_with_key(|(_, mask)| PatternIndex::of(labels, entries, mask));
-                    let values = Vec::from_iter(labels.iter().map(|it| fixed(it).map_or("", String::as_str)));
-                    index.matching(&values).next().is_some()
-                })
+            patterns.iter().filter(|(labels, _)| labels.iter().all(has_label)).any(|(labels, entries)| {
+                let mask = Vec::from_iter(labels.iter().map(|label| fixed(label).is_some()));
+                let index = indexes.entry((*labels, mask));
+                let index = index.or_insert_with_key(|(_, mask)| PatternIndex::of(labels, entries, mask));
+                let values = Vec::from_iter(labels.iter().map(|label| fixed(label).map_or("", String::as_str)));
+                index.matching(&values).next().is_some()
+            })
         };
+
         let issuers =
             self.issuers.iter().filter(|issuer| !has_rule(issuer.labels().chain([KEY, MODEL]).collect(), None));
         let issuers = Vec::from_iter(issuers).into_iter();
+
         let listed = listing.iter().flat_map(|rule| rule.only.iter().flat_map(|values| rule.labels.iter().zip(values)));
         let listed: BTreeSet<(&str, &[u8])> = listed.map(|(label, value)| (&**label, &**value)).collect();
         let keys = self.keys.iter().filter(|(hash, key)| {
@@ -64,9 +79,11 @@ impl Callers {
                 || is_listed
                 || has_rule(key.label_names(), Some(key)))
         });
+
         let issuers =
             issuers.map(|issuer| format!("JWTs of {} for {}", issuer.name, issuer.audiences[0].escape_debug()));
-        let names = name_some(issuers.chain(keys.map(|(hash, key)| format!("key {}", key.describe(hash)))), |it| it)?;
+        let keys = keys.map(|(hash, key)| format!("key {}", key.describe(hash)));
+        let names = name_some(issuers.chain(keys), |name| name)?;
         Some(format!("{}: no limit reaches {names}. Give them the label of a rule, or add a rule.", path.display()))
     }
 
@@ -93,8 +110,11 @@ impl Callers {
             }
         }
         for (i, rule) in self.rules.iter().enumerate() {
-            listed.extend(rule.models.iter().flat_map(|it| it.names()).map(|name| (name, format!("callers[{i}]"))));
+            listed.extend(
+                rule.models.iter().flat_map(|models| models.names()).map(|name| (name, format!("callers[{i}]"))),
+            );
         }
+
         listed.retain(|name, _| !deployments.iter().any(|deployment| may_serve(deployment, name)));
         let names = name_some(listed.iter(), |(name, owner)| format!("`{}` of {owner}", name.escape_debug()))?;
         Some(format!("{}: no deployment serves these names in `models`: {names}. Check the spelling.", path.display()))

@@ -8,7 +8,7 @@ pub type LabelValues = Vec<Vec<u8>>;
 
 /// Returns the text before a final `*`. A key's hash can end in that byte, but is never a pattern.
 pub(super) fn prefix<'a>(label: &str, listed: &'a [u8]) -> Option<&'a [u8]> {
-    listed.strip_suffix(b"*").filter(|_| label != KEY)
+    if label == KEY { None } else { listed.strip_suffix(b"*") }
 }
 
 pub(crate) fn value_matches(label: &str, listed: &[u8], value: &[u8]) -> bool {

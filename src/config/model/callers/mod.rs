@@ -89,15 +89,18 @@ impl Callers {
                 None => covers_all = true,
             }
         }
+
         let is_listed = |label, value: &str| {
-            listed.iter().any(|(of, it)| *of == label && value_matches(label, it, value.as_bytes()))
+            listed.iter().any(|(of, entry)| *of == label && value_matches(label, entry, value.as_bytes()))
         };
-        let covered = deployments.filter(|it| {
-            is_listed(MODEL, &it.charged_model(&it.model))
-                || self.model_groups.at(it).any(|group| is_listed(MODEL_GROUP, group))
+        let covered = deployments.filter(|deployment| {
+            is_listed(MODEL, &deployment.charged_model(&deployment.model))
+                || self.model_groups.at(deployment).any(|group| is_listed(MODEL_GROUP, group))
         });
-        let models: BTreeSet<String> =
-            covered.flat_map(|it| it.failing.fallbacks.iter().chain([&it.model])).cloned().collect();
+        let models: BTreeSet<String> = covered
+            .flat_map(|deployment| deployment.failing.fallbacks.iter().chain([&deployment.model]))
+            .cloned()
+            .collect();
         move |deployment| covers_all || models.contains(&deployment.model)
     }
 
@@ -115,10 +118,12 @@ impl Callers {
     /// Returns a line for each rule with enforced dollar limits, and one for all keys with their own.
     pub(crate) fn describe_budgets(&self) -> Vec<String> {
         let line = |rule: &PerCallerRule| {
-            let is_enforced = |budget: &&Budget| rule.observed.iter().all(|it| !it.budgets.contains(budget));
+            let is_enforced =
+                |budget: &&Budget| rule.observed.iter().all(|observed| !observed.budgets.contains(budget));
             let budgets: Vec<String> = rule.budgets.iter().filter(is_enforced).map(ToString::to_string).collect();
             (!budgets.is_empty()).then(|| rule.describe(&budgets.join(", ")))
         };
+
         let keys = self.keys.values().filter(|key| !key.budgets.is_empty()).count();
         let keys = (keys > 0).then(|| format!("  keys with their own dollar limits: {keys}"));
         self.rules.iter().filter_map(line).chain(keys).collect()
@@ -138,10 +143,13 @@ impl Callers {
         let line = |rule: &PerCallerRule| {
             let Observed { quotas, budgets, slots } = rule.observed.as_deref()?;
             let limits = quotas.iter().map(|quota| quota.readable()).chain(budgets.iter().map(ToString::to_string));
-            let limits: Vec<String> =
-                limits.chain(rule.max_parallel_requests.filter(|_| *slots).map(describe_slots)).collect();
+            let mut limits: Vec<String> = limits.collect();
+            if *slots {
+                limits.extend(rule.max_parallel_requests.map(describe_slots));
+            }
             Some(rule.describe(&format!("not enforced (mode: observe): {}", limits.join(", "))))
         };
+
         let keys = self.keys.values().filter(|key| key.observed.is_some()).count();
         let keys = (keys > 0).then(|| format!("  keys with limits that are not enforced (mode: observe): {keys}"));
         self.rules.iter().filter_map(line).chain(keys).collect()
@@ -155,54 +163,9 @@ impl Callers {
             let no_keys = format!("{file} lists no keys. Only the proxy's other credentials, if any, are accepted.");
             return [no_keys].into_iter().chain(of_edits).collect();
         }
-        let of_issuers = self.issuers.iter().map(|issuer| issuer.labels().chain([KEY, MODEL]).collect());
-        let label_sets: BTreeSet<BTreeSet<&str>> =
-            self.keys.values().map(|known| known.label_names()).chain(of_issuers).collect();
-        let source = if self.issuers.is_empty() { "key" } else { "key or JWT" };
-        let in_use: BTreeSet<&str> = label_sets.iter().flatten().copied().collect();
-        let in_use = Vec::from_iter(in_use).join(", ");
-        let mut possible = BTreeMap::new();
-        let warning = |(i, template): (usize, &PerCallerRule)| {
-            let matches = |labels: &BTreeSet<&str>| {
-                template.labels.iter().all(|label| labels.contains(label.as_str()) || self.model_groups.define(label))
-            };
-            if !label_sets.iter().any(matches) {
-                let is_undefined = |it: &String| it == groups::MODEL_GROUP && !self.model_groups.define(it);
-                let advice = if template.labels.iter().any(is_undefined) { " Add `model_groups`." } else { "" };
-                let labels = template.labels.join("` together with `");
-                return Some(format!(
-                    "{file}: callers[{i}].each: no {source} has the label `{labels}`, so this rule has no effect. \
-                     The labels in use are {in_use}.{advice}"
-                ));
-            }
-            if template.only.is_empty() {
-                return None;
-            }
-            let labels = &template.labels;
-            let possible = possible.entry(labels.clone()).or_insert_with(|| Possible::new(self, labels));
-            let unknown = template.list(|values| {
-                !possible.contains(labels, values) && !jwt_can_have(&self.issuers, &self.model_groups, labels, values)
-            })?;
-            let has_prefixes = Issuer::are_several(&self.issuers) && labels.iter().any(|label| label == USER);
-            let hint = if has_prefixes { " With several issuers, the user of a JWT is ISSUER#NAME." } else { "" };
-            Some(format!(
-                "{file}: callers[{i}].only: no {source} has {unknown}, so the rule has no effect there.{hint}"
-            ))
-        };
-        let mut warnings: Vec<String> = self.rules.iter().enumerate().filter_map(warning).collect();
-        let key = |values: &LabelValues| self.keys.get(&values[0][..]);
-        for (i, rule) in self.rules.iter().enumerate().filter(|(_, rule)| rule.labels == [KEY]) {
-            let has_own = |values: &LabelValues| rule.has_limits() && key(values).is_some_and(|key| key.has_limits());
-            warnings.extend(rule.list(has_own).map(|keys| {
-                format!("{file}: callers[{i}].only: {keys} has its own limits, which replace those of this rule.")
-            }));
-            let has_own = |values: &LabelValues| {
-                rule.max_parallel_requests.and(key(values)).is_some_and(|key| key.max_parallel_requests.is_some())
-            };
-            warnings.extend(rule.list(has_own).map(|keys| {
-                format!("{file}: callers[{i}].only: {keys} has its own max_parallel_requests, which replaces this one.")
-            }));
-        }
+
+        let mut warnings = self.unmatched_rule_warnings(path);
+        warnings.extend(self.replaced_by_key_warnings(path));
         warnings.extend(self.unlimited_warning(path));
         warnings.extend(self.time_zone_warnings(path));
         warnings.extend(self.expiry_warnings(path, Timestamp::now()));
@@ -214,16 +177,85 @@ impl Callers {
         warnings
     }
 
+    /// Returns a warning for each rule with labels, or with values in `only`, that no key or JWT can have.
+    fn unmatched_rule_warnings(&self, path: &Path) -> Vec<String> {
+        let file = path.display();
+        let of_issuers = self.issuers.iter().map(|issuer| issuer.labels().chain([KEY, MODEL]).collect());
+        let label_sets: BTreeSet<BTreeSet<&str>> =
+            self.keys.values().map(|known| known.label_names()).chain(of_issuers).collect();
+        let source = if self.issuers.is_empty() { "key" } else { "key or JWT" };
+        let in_use: BTreeSet<&str> = label_sets.iter().flatten().copied().collect();
+        let in_use = Vec::from_iter(in_use).join(", ");
+
+        let mut possible = BTreeMap::new();
+        let warning = |(i, rule): (usize, &PerCallerRule)| {
+            let matches = |labels: &BTreeSet<&str>| {
+                rule.labels.iter().all(|label| labels.contains(label.as_str()) || self.model_groups.define(label))
+            };
+            if !label_sets.iter().any(matches) {
+                let is_undefined = |label: &String| label == groups::MODEL_GROUP && !self.model_groups.define(label);
+                let advice = if rule.labels.iter().any(is_undefined) { " Add `model_groups`." } else { "" };
+                let labels = rule.labels.join("` together with `");
+                return Some(format!(
+                    "{file}: callers[{i}].each: no {source} has the label `{labels}`, so this rule has no effect. \
+                     The labels in use are {in_use}.{advice}"
+                ));
+            }
+
+            if rule.only.is_empty() {
+                return None;
+            }
+            let labels = &rule.labels;
+            let possible = possible.entry(labels.clone()).or_insert_with(|| Possible::new(self, labels));
+            let unknown = rule.list(|values| {
+                !possible.contains(labels, values) && !jwt_can_have(&self.issuers, &self.model_groups, labels, values)
+            })?;
+
+            let has_prefixes = Issuer::are_several(&self.issuers) && labels.iter().any(|label| label == USER);
+            let hint = if has_prefixes { " With several issuers, the user of a JWT is ISSUER#NAME." } else { "" };
+            Some(format!(
+                "{file}: callers[{i}].only: no {source} has {unknown}, so the rule has no effect there.{hint}"
+            ))
+        };
+        self.rules.iter().enumerate().filter_map(warning).collect()
+    }
+
+    /// Returns warnings about the keys in a rule's `only` whose own settings replace the rule's.
+    fn replaced_by_key_warnings(&self, path: &Path) -> Vec<String> {
+        let file = path.display();
+        let key = |values: &LabelValues| self.keys.get(&values[0][..]);
+
+        let mut warnings = Vec::new();
+        for (i, rule) in self.rules.iter().enumerate().filter(|(_, rule)| rule.labels == [KEY]) {
+            let has_own = |values: &LabelValues| rule.has_limits() && key(values).is_some_and(|key| key.has_limits());
+            warnings.extend(rule.list(has_own).map(|keys| {
+                format!("{file}: callers[{i}].only: {keys} has its own limits, which replace those of this rule.")
+            }));
+
+            let has_own = |values: &LabelValues| {
+                rule.max_parallel_requests.and(key(values)).is_some_and(|key| key.max_parallel_requests.is_some())
+            };
+            warnings.extend(rule.list(has_own).map(|keys| {
+                format!("{file}: callers[{i}].only: {keys} has its own max_parallel_requests, which replaces this one.")
+            }));
+        }
+        warnings
+    }
+
     /// Returns warnings about models that the file names and no deployment serves.
     pub(crate) fn model_warnings<'a>(&self, path: &Path, all: impl IntoIterator<Item = &'a Deployment>) -> Vec<String> {
         let deployments = Vec::from_iter(all);
         let mut warnings = Vec::from_iter(self.unknown_models_warning(path, &deployments));
         warnings.extend(self.model_groups.warnings(path, &deployments));
+
         if deployments.iter().any(|deployment| deployment.access.wildcard.is_some()) {
             return warnings;
         }
-        let models: BTreeSet<_> =
-            deployments.iter().map(|it| it.charged_model(&it.model).as_bytes().to_vec()).collect();
+
+        let models: BTreeSet<_> = deployments
+            .iter()
+            .map(|deployment| deployment.charged_model(&deployment.model).as_bytes().to_vec())
+            .collect();
         let warning = |(i, rule): (usize, &PerCallerRule)| {
             let at = rule.labels.iter().position(|label| label == MODEL)?;
             let unknown = rule.list(|values| {
@@ -263,9 +295,12 @@ impl<'a> Possible<'a> {
             labels.iter().map(value).collect()
         };
         let patterns: BTreeSet<_> = callers.keys.iter().filter_map(pattern).collect();
+
         let rules = callers.rules.iter().filter(|rule| rule.labels == labels);
         let entries = Vec::from_iter(rules.flat_map(PerCallerRule::patterns));
-        let (mut indexes, mut matched) = (BTreeMap::new(), BTreeSet::new());
+
+        let mut indexes = BTreeMap::new();
+        let mut matched = BTreeSet::new();
         for own in &patterns {
             let mask = Vec::from_iter(own.iter().map(Option::is_some));
             let index = indexes.entry(mask).or_insert_with_key(|mask| PatternIndex::of(labels, &entries, mask));
@@ -279,6 +314,7 @@ impl<'a> Possible<'a> {
         if is_pattern(labels, values) {
             return self.matched.contains(values);
         }
+
         self.masks.iter().any(|mask| {
             let masked = values.iter().zip(mask).map(|(value, is_fixed)| is_fixed.then_some(&value[..]));
             self.patterns.contains(&masked.collect::<Vec<_>>())
@@ -316,8 +352,12 @@ pub(in crate::config) fn name_some<T>(
     describe: impl Fn(T) -> String,
 ) -> Option<String> {
     let named: Vec<String> = items.by_ref().take(MAX_NAMED).map(describe).collect();
-    match items.count() {
-        _ if named.is_empty() => None,
+    let more = items.count();
+    if named.is_empty() {
+        return None;
+    }
+
+    match more {
         0 => Some(named.join(", ")),
         more => Some(format!("{} and {more} more", named.join(", "))),
     }
@@ -327,10 +367,12 @@ pub(in crate::config) fn name_some<T>(
 pub(crate) fn display_name(labels: &[String], values: &[&[u8]], key: &KeyEntry) -> String {
     let shown = labels.iter().zip(values).map(|(label, value)| {
         let shown = shown_value(label, value);
-        match (label == KEY).then(|| key.owner()).flatten() {
-            Some(owner) => Cow::from(format!("{shown} ({owner})")),
-            None => shown,
+        if label == KEY
+            && let Some(owner) = key.owner()
+        {
+            return Cow::from(format!("{shown} ({owner})"));
         }
+        shown
     });
     shown.collect::<Vec<Cow<'_, str>>>().join(" x ")
 }
@@ -355,9 +397,11 @@ pub(crate) fn parse_hash(text: &str) -> Option<KeyHash> {
     // Accept both LiteLLM's plain hex digits and the output of sha256sum, which appends ` -`.
     let digits = text.trim().trim_end_matches('-').trim();
     let digits = digits.strip_prefix("sha256:").unwrap_or(digits);
+
     if digits.len() != 64 || !digits.is_ascii() {
         return None;
     }
+
     let mut hash = [0; 32];
     for (byte, offset) in hash.iter_mut().zip((0..64).step_by(2)) {
         *byte = u8::from_str_radix(&digits[offset..offset + 2], 16).ok()?;
@@ -397,8 +441,9 @@ pub struct Observed {
 
 /// Returns whether any of the `limits` is enforced, and whether `max_parallel_requests` is. Each is `None` if absent.
 fn enforces(limits: usize, slots: Option<u32>, observed: Option<&Observed>) -> [Option<bool>; 2] {
-    let (count, has_slots) = observed.map_or((0, false), |it| (it.quotas.len() + it.budgets.len(), it.slots));
-    [(limits > 0).then_some(count < limits), slots.map(|_| !has_slots)]
+    let observed_limits = observed.map_or(0, |observed| observed.quotas.len() + observed.budgets.len());
+    let are_slots_observed = observed.is_some_and(|observed| observed.slots);
+    [(limits > 0).then_some(observed_limits < limits), slots.map(|_| !are_slots_observed)]
 }
 
 impl PerCallerRule {

@@ -16,8 +16,9 @@ impl PatternIndex {
     pub(super) fn of(labels: &[String], entries: &[&LabelValues], is_compared: &[bool]) -> Self {
         let mut index = Self::default();
         for (position, entry) in entries.iter().enumerate() {
-            let lengths =
-                lengths(labels, entry).zip(is_compared).map(|(it, compared)| if *compared { it } else { Some(0) });
+            let lengths = lengths(labels, entry)
+                .zip(is_compared)
+                .map(|(length, compared)| if *compared { length } else { Some(0) });
             index.add(lengths.collect(), entry, position);
         }
         index

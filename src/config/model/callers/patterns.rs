@@ -30,24 +30,31 @@ impl PerCallerRule {
 impl Callers {
     /// Returns a warning for each rule that has expired or has a misplaced `*`, and for each hidden setting.
     pub(super) fn rule_warnings(&self, path: &Path, now: Timestamp) -> Vec<String> {
-        let patterns = self.rules.iter().enumerate().flat_map(|(i, rule)| rule.patterns().map(move |it| (i, rule, it)));
+        let patterns =
+            self.rules.iter().enumerate().flat_map(|(i, rule)| rule.patterns().map(move |pattern| (i, rule, pattern)));
         let patterns = Vec::from_iter(patterns);
+
         let mut warnings = Vec::new();
         for (i, rule) in self.rules.iter().enumerate() {
             let place = format!("{}: callers[{i}]", path.display());
-            if let Some(time) = rule.expires.filter(|_| rule.has_expired(now)) {
+            if rule.has_expired(now)
+                && let Some(time) = rule.expires
+            {
                 warnings.push(format!("{place} expired at {time}. Remove the rule, or change `expires`."));
                 continue;
             }
-            let has_inner_star =
-                |(label, it): (&String, &Vec<u8>)| label != KEY && prefix(label, it).unwrap_or(it).contains(&b'*');
+
+            let has_inner_star = |(label, value): (&String, &Vec<u8>)| {
+                label != KEY && prefix(label, value).unwrap_or(value).contains(&b'*')
+            };
             warnings.extend(rule.list(|entry| rule.labels.iter().zip(entry).any(has_inner_star)).map(|callers| {
                 format!("{place}.only: in {callers}, a `*` before the end matches only itself. Write a prefix, such as svc-*.")
             }));
+
+            // A general rule is treated like a pattern that matches everyone.
             let everyone = rule.only.is_empty().then(|| vec![b"*".to_vec(); rule.labels.len()]);
-            for (entry, setting) in
-                rule.patterns().chain(&everyone).flat_map(|it| rule.settings().map(move |name| (it, name)))
-            {
+            let entries = rule.patterns().chain(&everyone);
+            for (entry, setting) in entries.flat_map(|entry| rule.settings().map(move |name| (entry, name))) {
                 let hiding = patterns.iter().find(|(at, other, pattern)| {
                     (everyone.is_some() || (*at < i && *pattern != entry))
                         && other.labels == rule.labels

@@ -23,23 +23,37 @@ struct SameLabels<'a> {
     general: Option<usize>,
     /// The entries of the rules that do not expire.
     lasting: BTreeMap<&'a LabelValues, usize>,
-    patterns: Vec<(&'a LabelValues, usize)>,
+    patterns: Vec<RulePattern<'a>>,
     index: PatternIndex,
+}
+
+/// An entry with a `*`, and the position of the rule that applies to it.
+struct RulePattern<'a> {
+    entry: &'a LabelValues,
+    rule: usize,
 }
 
 impl<'a> RulesWith<'a> {
     fn new(all: &'a [PerCallerRule], has_setting: impl Fn(&PerCallerRule) -> bool) -> Self {
-        let (mut by_labels, now) = (BTreeMap::<_, SameLabels<'_>>::new(), Timestamp::now());
+        let mut by_labels = BTreeMap::<_, SameLabels<'_>>::new();
+        let now = Timestamp::now();
         for (i, rule) in all.iter().enumerate().filter(|(_, rule)| has_setting(rule) && !rule.has_expired(now)) {
             let same = by_labels.entry(&rule.labels[..]).or_default();
             same.general = same.general.or(rule.only.is_empty().then_some(i));
-            same.lasting.extend(rule.only.iter().filter(|_| rule.expires.is_none()).map(|entry| (entry, i)));
+            if rule.expires.is_none() {
+                same.lasting.extend(rule.only.iter().map(|entry| (entry, i)));
+            }
+
             for pattern in rule.patterns() {
-                if let Some((_, twin)) = same.patterns.iter_mut().find(|(other, _)| *other == pattern) {
-                    *twin = if rule.expires.is_some() { i } else { *twin };
+                if let Some(RulePattern { rule: twin, .. }) =
+                    same.patterns.iter_mut().find(|other| other.entry == pattern)
+                {
+                    if rule.expires.is_some() {
+                        *twin = i;
+                    }
                 } else {
                     same.index.insert(&rule.labels, pattern, same.patterns.len());
-                    same.patterns.push((pattern, i));
+                    same.patterns.push(RulePattern { entry: pattern, rule: i });
                 }
             }
         }
@@ -53,23 +67,32 @@ impl<'a> RulesWith<'a> {
     /// Returns the rules from which the callers of rule `i` would get the setting without it. `None` stands for callers
     /// that would get it from no rule.
     fn behind(&self, i: usize) -> BTreeSet<Option<usize>> {
-        let (rule, mut found) = (&self.all[i], BTreeSet::new());
+        let rule = &self.all[i];
         let labels = &rule.labels[..];
-        let Some(same) = self.by_labels.get(labels).filter(|_| !rule.has_expired(Timestamp::now())) else {
+        let mut found = BTreeSet::new();
+        let Some(same) = self.by_labels.get(labels) else { return found };
+        if rule.has_expired(Timestamp::now()) {
             return found;
-        };
+        }
+
         for entry in &rule.only {
-            if let Some(twin) = same.lasting.get(entry).filter(|twin| **twin != i) {
+            if let Some(twin) = same.lasting.get(entry)
+                && *twin != i
+            {
                 found.insert(Some(*twin));
                 continue;
             }
-            let is_other = |(pattern, at): &(&LabelValues, usize)| *at != i && *pattern != entry;
+
+            let is_other = |pattern: &RulePattern<'_>| pattern.rule != i && pattern.entry != entry;
             let wider = same.index.matching(entry).filter(|at| is_other(&same.patterns[*at])).min();
-            found.insert(wider.map(|at| same.patterns[at].1).or(same.general));
+            found.insert(wider.map(|at| same.patterns[at].rule).or(same.general));
+
+            // A later rule whose pattern comes before the wider one gets those callers that both patterns match.
             if is_pattern(labels, entry) {
-                let later =
-                    same.patterns.iter().take(wider.unwrap_or(usize::MAX)).filter(|it| it.1 > i && is_other(it));
-                found.extend(later.filter(|(pattern, _)| overlap(labels, pattern, entry)).map(|(_, at)| Some(*at)));
+                let before_wider = same.patterns.iter().take(wider.unwrap_or(usize::MAX));
+                let later = before_wider.filter(|pattern| pattern.rule > i && is_other(pattern));
+                let overlapping = later.filter(|pattern| overlap(labels, pattern.entry, entry));
+                found.extend(overlapping.map(|pattern| Some(pattern.rule)));
             }
         }
         found
@@ -86,17 +109,26 @@ impl Callers {
     pub(crate) fn describe_slots(&self) -> Vec<String> {
         let with_wait = RulesWith::new(&self.rules, |rule| rule.wait.is_some());
         let line = |(i, rule): (usize, &PerCallerRule)| {
-            let limit = rule.max_parallel_requests.filter(|_| rule.observed.iter().all(|it| !it.slots))?;
+            let limit = rule.max_parallel_requests?;
+            if rule.observed.as_ref().is_some_and(|observed| observed.slots) {
+                return None;
+            }
+
             let sources = if rule.wait.is_some() { [Some(i)].into() } else { with_wait.behind(i) };
             let waits = sources.iter().flatten().filter_map(|at| Some((*at, self.rules[*at].wait?)));
-            let waits = name_some(waits.filter(|(_, wait)| !wait.is_zero()), |(at, wait)| match sources.len() {
-                _ if at == i => format!("{wait:?}"),
-                1 => format!("{wait:?} (inherited from callers[{at}])"),
-                _ => format!("{wait:?} (for callers that inherit it from callers[{at}])"),
+            let waits = name_some(waits.filter(|(_, wait)| !wait.is_zero()), |(at, wait)| {
+                if at == i {
+                    format!("{wait:?}")
+                } else if sources.len() == 1 {
+                    format!("{wait:?} (inherited from callers[{at}])")
+                } else {
+                    format!("{wait:?} (for callers that inherit it from callers[{at}])")
+                }
             });
             let wait = waits.map(|waits| format!(", queued for up to {waits}")).unwrap_or_default();
             Some(rule.describe(&(describe_slots(limit) + &wait)))
         };
+
         let keys = self.keys.values().filter(|key| key.max_parallel_requests.is_some()).count();
         let keys = (keys > 0).then(|| format!("  keys with their own max_parallel_requests: {keys}"));
         self.rules.iter().enumerate().filter_map(line).chain(keys).collect()
@@ -106,12 +138,14 @@ impl Callers {
     pub(super) fn time_zone_warnings(&self, path: &Path) -> impl Iterator<Item = String> {
         let quotas = |rule: &PerCallerRule| {
             let own = rule.quotas.iter().map(|quota| ((Some(quota.unit()), quota.window()), quota.kind().zone()));
-            Vec::from_iter(own.chain(rule.budgets.iter().map(|it| ((None, it.window()), it.kind().zone()))))
+            Vec::from_iter(own.chain(rule.budgets.iter().map(|budget| ((None, budget.window()), budget.kind().zone()))))
         };
+
         let rules = RulesWith::new(&self.rules, |rule| rule.only.is_empty() && rule.has_limits());
         self.rules.iter().enumerate().filter(|(_, rule)| !rule.only.is_empty()).filter_map(move |(i, rule)| {
             let general = quotas(&self.rules[rules.general(&rule.labels)?]);
-            let differs = |own: &(_, _)| !general.contains(own) && general.iter().any(|other| other.0 == own.0);
+            let has_window = |window| general.iter().any(|(other, _)| *other == window);
+            let differs = |&(window, zone): &(_, _)| !general.contains(&(window, zone)) && has_window(window);
             quotas(rule).iter().any(differs).then(|| {
                 format!(
                     "{}: callers[{i}] has another time_zone than the general rule, so the usage of a caller that moves \
@@ -124,7 +158,9 @@ impl Callers {
 
     /// Returns a warning for each rule that removes a budget or another long limit from its callers, and one for such keys.
     pub(super) fn dropped_limit_warnings(&self, path: &Path) -> Vec<String> {
-        let (file, rules) = (path.display(), RulesWith::new(&self.rules, PerCallerRule::has_limits));
+        let file = path.display();
+        let rules = RulesWith::new(&self.rules, PerCallerRule::has_limits);
+
         let mut warnings = Vec::new();
         for (i, rule) in self.rules.iter().enumerate().filter(|(_, rule)| rule.has_limits()) {
             let mut replaced = rules.behind(i).into_iter().flatten();
@@ -136,6 +172,7 @@ impl Callers {
                 ))
             }));
         }
+
         let Some(at) = rules.general(&[KEY.to_owned()]) else { return warnings };
         let mut by_lines = BTreeMap::<_, Vec<_>>::new();
         for (hash, key) in self.keys.iter().filter(|(_, key)| key.has_limits() && key.headers.is_empty()) {
@@ -143,6 +180,7 @@ impl Callers {
                 by_lines.entry(lines).or_default().push((hash, key));
             }
         }
+
         warnings.extend(by_lines.into_iter().filter_map(|(lines, keys)| {
             let keys = name_some(keys.into_iter(), |(hash, key)| key.describe(hash))?;
             Some(format!(
@@ -156,27 +194,31 @@ impl Callers {
     /// Returns the YAML of a rule's enforced limits of over a minute that have no counterpart among the given ones.
     fn dropped(&self, rule: &PerCallerRule, quotas: &[Quota], budgets: &[Budget]) -> Option<String> {
         let observed = rule.observed.as_deref().cloned().unwrap_or_default();
-        let in_dollars = rule
-            .budgets
-            .iter()
-            .filter(|it| !observed.budgets.contains(it) && budgets.iter().all(|own| own.window() != it.window()))
-            .map(|it| {
-                format!("{{ unit: usd, amount: {}, {} }}", it.amount().dollars(), self.window_fields(it.quota(), 1e6))
-            });
-        let others = rule
-            .quotas
-            .iter()
-            .filter(|it| it.window() > WindowLength::MINUTE && !observed.quotas.contains(it))
-            .filter(|it| quotas.iter().all(|own| (own.unit(), own.window()) != (it.unit(), it.window())))
-            .map(|it| {
-                format!("{{ unit: {}, amount: {}, {} }}", it.unit().name(), it.amount(), self.window_fields(*it, 1.0))
-            });
-        in_dollars.chain(others).reduce(|all, next| format!("{all}, {next}"))
+        let mut lines = Vec::new();
+
+        for budget in &rule.budgets {
+            let has_counterpart = budgets.iter().any(|own| own.window() == budget.window());
+            if !observed.budgets.contains(budget) && !has_counterpart {
+                let window = self.window_fields(budget.quota(), 1e6);
+                lines.push(format!("{{ unit: usd, amount: {}, {window} }}", budget.amount().dollars()));
+            }
+        }
+
+        for quota in &rule.quotas {
+            let has_counterpart = quotas.iter().any(|own| own.unit() == quota.unit() && own.window() == quota.window());
+            if quota.window() > WindowLength::MINUTE && !observed.quotas.contains(quota) && !has_counterpart {
+                let window = self.window_fields(*quota, 1.0);
+                lines.push(format!("{{ unit: {}, amount: {}, {window} }}", quota.unit().name(), quota.amount()));
+            }
+        }
+
+        (!lines.is_empty()).then(|| lines.join(", "))
     }
 
     /// Returns the fields that describe a limit's window. `scale` counted units are one written unit.
     fn window_fields(&self, quota: Quota, scale: f64) -> String {
-        let (window, kind) = (crate::telemetry::length_name(quota.window()), quota.kind());
+        let window = crate::telemetry::length_name(quota.window());
+        let kind = quota.kind();
         match (kind, kind.zone()) {
             (WindowKind::Sliding { parts }, _) => format!("window: {window}, kind: sliding, parts: {parts}"),
             (WindowKind::Bucket { burst }, _) => {
@@ -200,10 +242,13 @@ impl Callers {
             let is_enforced = |i: usize| self.rules[i].enforces()[setting];
             let observed = (0..self.rules.len()).filter(|i| is_enforced(*i) == Some(false));
             let by_rules = observed.flat_map(|i| rules.behind(i)).flatten().map(|at| (at, "a rule with `only`"));
+
             let has_key = self.keys.values().any(|key| key.enforces()[setting] == Some(false));
-            let by_keys = rules.general(&[KEY.to_owned()]).filter(|_| has_key).map(|at| (at, "a key's own limit"));
+            let replaced_by_key = if has_key { rules.general(&[KEY.to_owned()]) } else { None };
+            let by_keys = replaced_by_key.map(|at| (at, "a key's own limit"));
             lifted.extend(by_keys.into_iter().chain(by_rules).filter(|(at, _)| is_enforced(*at) == Some(true)));
         }
+
         let warning = |(i, by)| {
             format!(
                 "{}: callers[{i}] is not enforced for some callers, because {by} in `mode: observe` replaces it. Repeat the \

@@ -129,10 +129,12 @@ pub(in crate::config) fn resolve(settings: &Settings, env: Environment<'_>) -> R
         session_name: settings.session_name.clone().unwrap_or_else(|| SESSION_NAME.into()),
         external_id: settings.external_id.as_deref().map(Secret::new),
     });
+
     let pod_role = variable(env, &["AWS_ROLE_ARN"]);
     let pod_token = variable(env, &["AWS_WEB_IDENTITY_TOKEN_FILE"]).map(|path| SecretSource::File(path.into()));
     // A role cannot assume itself unless its trust policy says so, so the pod's own role is taken directly.
-    let own_token = pod_token.clone().filter(|_| pod_role == settings.role_arn);
+    let own_token = if pod_role == settings.role_arn { pod_token.clone() } else { None };
+
     let (source, role) = match (role, settings.web_identity_token.clone().or(own_token)) {
         (Some(role), Some(token)) => (AwsSource::WebIdentity { role, token }, None),
         (role, _) => {
@@ -146,6 +148,7 @@ pub(in crate::config) fn resolve(settings: &Settings, env: Environment<'_>) -> R
             (source, role)
         }
     };
+
     let (sts_endpoint, sts_region) = sts(settings, env)?;
     let identity = AwsIdentity { source, role, sts_endpoint, sts_region, region: settings.region.clone() };
     Ok(Some(Credentials::Temporary(Box::new(identity))))
@@ -166,11 +169,13 @@ fn keys(settings: &Settings, env: Environment<'_>) -> Result<Keys, String> {
         }
         (id, secret) => [id, secret, &settings.session_token].map(|text| Some(text.as_ref()?.trim().to_owned())),
     };
+
     let (id, secret) = match (id, secret) {
         (Some(id), Some(secret)) => (id, secret),
         (None, None) => return Ok(Keys::Absent),
         _ => return Ok(Keys::Partial),
     };
+
     if session.iter().chain([&id]).any(|key| HeaderValue::from_str(key).is_err()) {
         return Err("its AWS keys contain characters that are not allowed in a header".into());
     }
@@ -190,6 +195,7 @@ fn of_pod(
     {
         return Err(format!("{name} is set, but AWS profiles are not supported. Unset it, or set access keys"));
     }
+
     if let Some(token) = token {
         let arn = role.filter(|arn| arn.starts_with("arn:"));
         let arn = arn.ok_or("AWS_WEB_IDENTITY_TOKEN_FILE is set without a role. Set AWS_ROLE_ARN to the role's ARN")?;
@@ -197,6 +203,7 @@ fn of_pod(
         let session_name = session_name.unwrap_or_else(|| SESSION_NAME.into());
         return Ok(Some(AwsSource::WebIdentity { role: AwsRole { arn, session_name, external_id: None }, token }));
     }
+
     const RELATIVE: &str = "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI";
     const FULL: &str = "AWS_CONTAINER_CREDENTIALS_FULL_URI";
     let (name, url) = match (variable(env, &[RELATIVE]), variable(env, &[FULL])) {
@@ -204,12 +211,14 @@ fn of_pod(
         (None, Some(url)) => (FULL, url),
         (None, None) => return Ok(None),
     };
+
     let endpoint = endpoint(&url, name)?;
     if !is_https_or_loopback(&endpoint) && !ip_of(&endpoint).is_some_and(|ip| AGENTS.contains(&ip)) {
         return Err(format!(
             "{name} uses plain HTTP to a host that is neither loopback nor the agent of EKS or ECS. Use https"
         ));
     }
+
     let file = variable(env, &["AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"]).map(|path| SecretSource::File(path.into()));
     let value = || Some(SecretSource::Value(Secret::new(variable(env, &["AWS_CONTAINER_AUTHORIZATION_TOKEN"])?)));
     Ok(Some(AwsSource::Container { endpoint, token: file.or_else(value) }))
@@ -220,15 +229,17 @@ fn sts(settings: &Settings, env: Environment<'_>) -> Result<(Uri, String), Strin
     let region = variable(env, &["AWS_REGION", "AWS_DEFAULT_REGION"]).unwrap_or_else(|| settings.region.clone());
     let is_ignored = variable(env, &["AWS_IGNORE_CONFIGURED_ENDPOINT_URLS"]);
     let is_ignored = is_ignored.is_some_and(|value| value.eq_ignore_ascii_case("true"));
-    let mut variables = ["AWS_ENDPOINT_URL_STS", "AWS_ENDPOINT_URL"].into_iter().filter(|_| !is_ignored);
+    let variables: &[&str] = if is_ignored { &[] } else { &["AWS_ENDPOINT_URL_STS", "AWS_ENDPOINT_URL"] };
     let configured = settings.sts_endpoint.clone().map(|url| ("the STS endpoint", url));
-    let Some((name, url)) = configured.or_else(|| variables.find_map(|name| Some((name, variable(env, &[name])?))))
-    else {
+    let configured = configured.or_else(|| variables.iter().find_map(|&name| Some((name, variable(env, &[name])?))));
+
+    let Some((name, url)) = configured else {
         if !is_region(&region) {
             return Err("the AWS region is not valid. Write one like eu-west-1".into());
         }
         return Ok((endpoint(&format!("https://{}/", host("sts", &region, env)), "the STS endpoint")?, region));
     };
+
     let url = endpoint(&url, name)?;
     let region = match url.host() {
         Some("sts.amazonaws.com") => "us-east-1".into(),
@@ -252,7 +263,9 @@ pub(in crate::config) fn host(service: &str, region: &str, env: Environment<'_>)
         ("us-isof-", "csp.hci.ic.gov"),
         ("eu-isoe-", "cloud.adc-e.uk"),
     ];
-    let domain = PARTITIONS.iter().find(|(start, _)| region.starts_with(start)).map_or("amazonaws.com", |it| it.1);
+
+    let partition = PARTITIONS.iter().find(|(start, _)| region.starts_with(start));
+    let domain = partition.map_or("amazonaws.com", |(_, domain)| domain);
     // GovCloud's only STS endpoint meets FIPS.
     let fips = if wants_fips(env) && !(service == "sts" && region.starts_with("us-gov-")) { "-fips" } else { "" };
     format!("{service}{fips}.{region}.{domain}")

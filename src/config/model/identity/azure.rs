@@ -36,6 +36,7 @@ impl fmt::Display for AzureIdentity {
             AzureProof::FederatedToken(_) => "Azure workload identity",
             AzureProof::ClientSecret(_) => "Azure client secret",
         })?;
+
         // Anything but a UUID may be a secret in the wrong field.
         let id = &self.client_id;
         let is_uuid = id.len() == 36 && id.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-');
@@ -70,6 +71,7 @@ pub(in crate::config) fn resolve(
     if !tenant.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.')) {
         return Err("its tenant_id is not valid. Write the tenant's UUID or domain name".into());
     }
+
     let authority = variable(env, &["AZURE_AUTHORITY_HOST"]).unwrap_or_else(|| AUTHORITY.into());
     // Azure's SDKs accept a host name without a scheme.
     let scheme = if authority.contains("://") { "" } else { "https://" };
@@ -78,6 +80,7 @@ pub(in crate::config) fn resolve(
     if !is_https_or_loopback(&endpoint) {
         return Err("AZURE_AUTHORITY_HOST uses plain HTTP to another machine. Use https".into());
     }
+
     let scope = settings.scope.or_else(|| variable(env, &["AZURE_SCOPE"])).unwrap_or_else(|| SCOPE.into());
     Ok(Box::new(AzureIdentity { endpoint, client_id, scope, proof }))
 }

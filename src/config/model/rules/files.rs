@@ -48,7 +48,9 @@ pub(crate) struct RuleFile {
 /// Joins the parts and removes `.` and `..` lexically, as Go's `filepath.Join` does.
 pub(crate) fn join(parts: &[String]) -> PathBuf {
     let parts: Vec<&str> = parts.iter().map(String::as_str).filter(|part| !part.is_empty()).collect();
-    let (joined, mut clean) = (parts.join("/"), PathBuf::new());
+    let joined = parts.join("/");
+
+    let mut clean = PathBuf::new();
     for component in Path::new(&joined).components() {
         match (component, clean.components().next_back()) {
             (Component::CurDir, _) | (Component::ParentDir, Some(Component::RootDir)) => {}
@@ -56,6 +58,7 @@ pub(crate) fn join(parts: &[String]) -> PathBuf {
             _ => clean.push(component),
         }
     }
+
     if clean.as_os_str().is_empty() { ".".into() } else { clean }
 }
 
@@ -105,9 +108,11 @@ impl Scan {
             let bytes = Ok(contents(real, MAX_BYTES)?);
             return Ok(vec![RuleFile { path: root.into(), is_optional: false, bytes }]);
         }
+
         if self.selection.has_siblings {
             self.siblings(root);
         }
+
         let mut seen = BTreeSet::new();
         match top {
             Ok(real) => {
@@ -118,6 +123,7 @@ impl Scan {
             Err(error) if error.kind() == io::ErrorKind::NotFound && !self.files.is_empty() => {}
             Err(error) => return Err(error),
         }
+
         while let Some(directory) = self.directories.pop_front() {
             if self.entries > MAX_ENTRIES {
                 self.fail(directory.path, format!("the rules directory has more than {MAX_ENTRIES} entries"));
@@ -127,6 +133,7 @@ impl Scan {
                 self.fail(directory.path, error.to_string());
             }
         }
+
         Ok(self.read_files())
     }
 
@@ -158,6 +165,7 @@ impl Scan {
                 entries.entry(name).or_insert(at);
             }
         }
+
         for (name, at) in entries {
             let is_internal = name.as_encoded_bytes().starts_with(b"..") && !at.is_file();
             if !(is_internal || self.selection.ignores_dotfiles && is_hidden(&name)) {
@@ -186,17 +194,27 @@ impl Scan {
             let hidden = file.path.iter().rev().take(file.depth).any(is_hidden);
             (is_optional(file), hidden, !is_yaml(file), file.depth, file.path.clone())
         });
-        let (mut files, mut seen, mut remaining) = (Vec::new(), BTreeSet::new(), MAX_BYTES);
-        for file in self.files.iter().filter(|file| seen.insert(&file.real)) {
+
+        let mut files = Vec::new();
+        let mut seen = BTreeSet::new();
+        let mut remaining = MAX_BYTES;
+        for file in &self.files {
+            if !seen.insert(&file.real) {
+                continue;
+            }
+
             let is_optional = is_optional(file);
             let max_bytes = if is_yaml(file) { MAX_BYTES } else { MAX_OTHER_BYTES };
             let bytes = match contents(&file.real, if is_optional { max_bytes.min(remaining) } else { max_bytes }) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 bytes => bytes.map_err(|error| error.to_string()),
             };
-            remaining -= bytes.as_ref().ok().filter(|_| is_optional).map_or(0, |bytes| bytes.len() as u64);
+            if is_optional && let Ok(bytes) = &bytes {
+                remaining -= bytes.len() as u64;
+            }
             files.push(RuleFile { path: file.path.clone(), is_optional, bytes });
         }
+
         files.append(&mut self.failures);
         files
     }
@@ -211,9 +229,17 @@ fn list(directory: &Path) -> io::Result<BTreeMap<OsString, PathBuf>> {
 }
 
 fn contents(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
-    let (file, mut bytes) = (fs::File::open(path)?, Vec::new());
-    if file.metadata()?.len() > max_bytes || file.take(max_bytes + 1).read_to_end(&mut bytes)? as u64 > max_bytes {
-        return Err(io::Error::other("it is too large for a rule file"));
+    let too_large = || io::Error::other("it is too large for a rule file");
+    let file = fs::File::open(path)?;
+    if file.metadata()?.len() > max_bytes {
+        return Err(too_large());
+    }
+
+    // The file may have grown since its size was read.
+    let mut bytes = Vec::new();
+    let length = file.take(max_bytes + 1).read_to_end(&mut bytes)?;
+    if length as u64 > max_bytes {
+        return Err(too_large());
     }
     Ok(bytes)
 }

@@ -80,9 +80,12 @@ impl Report {
 
     /// Returns the line for the status.
     pub(crate) fn summary(&self) -> String {
-        self.line(|problem| match problem.message.starts_with(NOT_YAML) {
-            true => format!("{}: {NOT_YAML}", problem.place),
-            false => problem.to_string(),
+        self.line(|problem| {
+            if problem.message.starts_with(NOT_YAML) {
+                format!("{}: {NOT_YAML}", problem.place)
+            } else {
+                problem.to_string()
+            }
         })
     }
 
@@ -114,11 +117,13 @@ impl Loaded {
         let mut merge = Merge::default();
         let mut sources: Vec<Source> =
             documents.into_iter().flat_map(|document| merge.sources(document, &self.sources)).collect();
+
         // A new duplicate does not displace the document that is in force.
         let owners: BTreeMap<&str, &str> =
             self.sources.iter().map(|source| (&*source.domain.name, &*source.origin)).collect();
         let is_owner = |source: &Source| !merges && owners.get(&*source.domain.name) == Some(&&*source.origin);
         sources.sort_by_key(|source| (source.is_optional, source.is_optional || !is_owner(source)));
+
         let mut first: BTreeMap<String, String> = BTreeMap::new();
         sources.retain(|source| match first.entry(source.domain.name.clone()) {
             Slot::Occupied(owner) if !merges => {
@@ -130,11 +135,13 @@ impl Loaded {
                 true
             }
         });
+
         let mut domains: BTreeMap<&str, Vec<Candidate<'_>>> = BTreeMap::new();
         for source in &sources {
             let entries = source.domain.entries.iter().map(|entry| Candidate { entry, source });
             domains.entry(&source.domain.name).or_default().extend(entries);
         }
+
         let mut rules = Rules::default();
         for (name, candidates) in domains {
             rules.0.insert(name.to_owned(), merge.level(candidates, self.rules.0.get(name), &mut Vec::new()));
@@ -190,6 +197,7 @@ impl Merge {
             self.report(Kind::Document, &origin, "", problems.collect(), outcome.into());
             return vec![last.clone()];
         }
+
         for warning in warnings {
             let name = warning.field.rsplit('.').next().unwrap_or_default().to_owned();
             self.report(Kind::Warning, &origin, &name, vec![warning], String::new());
@@ -198,11 +206,13 @@ impl Merge {
             Ok(domain) => return Vec::from_iter(domain.map(|domain| Source { origin, is_optional, domain })),
             Err(problems) => problems,
         };
+
         let is_unreadable = problems.iter().any(|problem| problem.unreadable);
         let is_its = |source: &&Source| {
             source.origin == origin || is_unreadable && Path::new(&source.origin).starts_with(&origin)
         };
         let kept: Vec<Source> = before.iter().filter(is_its).cloned().collect();
+
         let kind = if is_optional && kept.is_empty() { Kind::Warning } else { Kind::Document };
         let outcome =
             if kept.is_empty() { "No rules are loaded from it." } else { "Its last valid rules stay in force." };
@@ -221,12 +231,14 @@ impl Merge {
 
     fn level<'a>(&mut self, candidates: Vec<Candidate<'a>>, before: Option<&Level>, trail: &mut Trail<'a>) -> Level {
         // Wildcards match in the order in which they are written, so the groups keep that order.
-        let (mut groups, mut index) = (Vec::<Vec<Candidate<'a>>>::new(), BTreeMap::new());
+        let mut groups = Vec::<Vec<Candidate<'a>>>::new();
+        let mut index = BTreeMap::new();
         for candidate in candidates {
             let at = *index.entry((&candidate.entry.key, &candidate.entry.value)).or_insert(groups.len());
             groups.resize_with(groups.len().max(at + 1), Vec::new);
             groups[at].push(candidate);
         }
+
         let mut level = Level::default();
         for group in groups {
             let Entry { key, value, .. } = group[0].entry;
@@ -244,23 +256,34 @@ impl Merge {
         let first = group[0];
         let competes = |candidate: &Candidate<'_>| candidate.source.is_optional == first.source.is_optional;
         let last_valid = before.filter(|rule| !rule.is_placeholder).map(Rule::without_children);
-        let valid = group.iter().enumerate().filter(|(_, it)| competes(it) && it.problems().is_empty());
-        let chosen = valid.min_by_key(|(_, it)| Some(&it.entry.rule) != last_valid.as_ref()).map(|(i, _)| i);
+        // Among valid duplicates, the version that is in force wins, or else the first.
+        let valid =
+            group.iter().enumerate().filter(|(_, candidate)| competes(candidate) && candidate.problems().is_empty());
+        let chosen =
+            valid.min_by_key(|(_, candidate)| Some(&candidate.entry.rule) != last_valid.as_ref()).map(|(i, _)| i);
+
         for (i, candidate) in group.iter().enumerate().filter(|(i, _)| Some(*i) != chosen) {
-            let (mut kind, mut problems) = (Kind::Rule, candidate.problems());
+            let mut kind = Kind::Rule;
+            let mut problems = candidate.problems();
             if !first.entry.key.is_empty() && i != chosen.unwrap_or(0) {
                 problems.push(candidate.problem("duplicate of another rule with the same key and value"));
-                kind = if candidate.source.is_optional { Kind::Warning } else { kind };
+                if candidate.source.is_optional {
+                    kind = Kind::Warning;
+                }
             }
+
             let is_kept = chosen.is_none() && last_valid.is_some();
             let outcome = if is_kept { "keeps its last valid version" } else { "is skipped" };
-            let (domain, keys) = (&candidate.source.domain.name, Vec::from_iter(trail.iter().map(|(key, _)| key)));
+            let domain = &candidate.source.domain.name;
+            let keys = Vec::from_iter(trail.iter().map(|(key, _)| key));
             let outcome = format!("The rule for {keys:?} in domain {domain:?} {outcome}.");
             self.report(kind, &candidate.source.origin, &format!("{domain:?} {trail:?}"), problems, outcome);
         }
+
         if first.entry.key.is_empty() {
             return None;
         }
+
         let children = group.iter().filter(|candidate| competes(candidate)).flat_map(|&Candidate { entry, source }| {
             entry.children.iter().flatten().map(move |entry| Candidate { entry, source })
         });
@@ -268,6 +291,7 @@ impl Merge {
             Some(before) if chosen.is_none() && first.entry.children.is_none() => before.next.clone(),
             _ => self.level(children.collect(), before.map(|rule| &rule.next), trail),
         };
+
         match chosen.map(|i| group[i].entry.rule.clone()).or(last_valid) {
             Some(rule) => Some(Rule { next, ..rule }),
             None if next.0.is_empty() => None,

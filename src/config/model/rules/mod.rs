@@ -160,7 +160,11 @@ impl Rules {
         let mut shared = Vec::new();
         for (index, (key, value)) in entries.iter().enumerate() {
             let (wildcard, rule) = level.0.get(*key)?.find(value)?;
-            shared.extend(wildcard.filter(|_| rule.is_shared).map(|wildcard| (index, wildcard)));
+            if rule.is_shared
+                && let Some(wildcard) = wildcard
+            {
+                shared.push((index, wildcard));
+            }
             if index + 1 == entries.len() {
                 return rule.limit.as_ref().map(|limit| Found { limit, shared });
             }
@@ -181,20 +185,24 @@ impl Level {
     /// Adds a rule for a key and value that have none yet. An empty value matches any.
     fn insert(&mut self, key: &str, value: &str, rule: Rule) {
         let values = self.0.entry(key.into()).or_default();
-        match value {
-            "" => values.any = Some(rule),
-            _ if value.contains('*') => values.wildcards.push((value.into(), rule)),
-            _ => _ = values.exact.insert(value.into(), rule),
+        if value.is_empty() {
+            values.any = Some(rule);
+        } else if value.contains('*') {
+            values.wildcards.push((value.into(), rule));
+        } else {
+            values.exact.insert(value.into(), rule);
         }
     }
 
     /// Returns the rule that was written with exactly this key and value.
     fn get(&self, key: &str, value: &str) -> Option<&Rule> {
         let values = self.0.get(key)?;
-        match value {
-            "" => values.any.as_ref(),
-            _ if value.contains('*') => values.wildcards.iter().find(|(known, _)| known == value).map(|(_, rule)| rule),
-            _ => values.exact.get(value),
+        if value.is_empty() {
+            values.any.as_ref()
+        } else if value.contains('*') {
+            values.wildcards.iter().find(|(known, _)| known == value).map(|(_, rule)| rule)
+        } else {
+            values.exact.get(value)
         }
     }
 
@@ -222,6 +230,7 @@ impl Values {
         if let Some(rule) = self.exact.get(value) {
             return Some((None, rule));
         }
+
         let found = self.wildcards.iter().find(|(wildcard, _)| matches(wildcard, value));
         let found = found.map(|(wildcard, rule)| (Some(wildcard.as_str()), rule));
         found.or_else(|| self.any.as_ref().map(|rule| (None, rule)))
@@ -231,13 +240,15 @@ impl Values {
 /// Returns whether a value matches a pattern in which `*` matches any text, including the empty string.
 fn matches(pattern: &str, value: &str) -> bool {
     let mut parts: Vec<&str> = pattern.split('*').collect();
-    let (Some(last), first) = (parts.pop(), parts.first().copied().unwrap_or_default()) else { return false };
+    let Some(last) = parts.pop() else { return false };
+    let first = parts.first().copied().unwrap_or_default();
     let Some(mut rest) = value.strip_prefix(first).and_then(|rest| rest.strip_suffix(last)) else { return false };
-    parts.iter().skip(1).all(|part| {
-        let found = rest.find(part);
-        rest = found.map_or("", |at| &rest[at + part.len()..]);
-        found.is_some()
-    })
+
+    for part in parts.iter().skip(1) {
+        let Some(at) = rest.find(part) else { return false };
+        rest = &rest[at + part.len()..];
+    }
+    true
 }
 
 #[cfg(test)]
