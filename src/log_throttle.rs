@@ -10,24 +10,33 @@ use tokio::time::Instant;
 /// Minimum interval between log lines for one reason.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// For each reason, when it was last logged and how often it has occurred since.
+/// The occurrences of each reason.
 #[derive(Debug, Default)]
-pub(crate) struct LogThrottle(BTreeMap<&'static str, (Instant, u64)>);
+pub(crate) struct LogThrottle(BTreeMap<&'static str, Occurrences>);
+
+/// When a reason was last logged, and how often it has occurred since.
+#[derive(Debug)]
+struct Occurrences {
+    logged_at: Instant,
+    count: u64,
+}
 
 impl LogThrottle {
     /// Records an occurrence. If it should be logged now, returns the number of occurrences since the last log line,
     /// including this one.
     pub(crate) fn record(&mut self, reason: &'static str, now: Instant) -> Option<u64> {
-        let Some((logged, since)) = self.0.get_mut(reason) else {
-            self.0.insert(reason, (now, 0));
+        let Some(occurrences) = self.0.get_mut(reason) else {
+            self.0.insert(reason, Occurrences { logged_at: now, count: 0 });
             return Some(1);
         };
-        *since += 1;
-        if now.duration_since(*logged) < LOG_INTERVAL {
+
+        occurrences.count += 1;
+        if now.duration_since(occurrences.logged_at) < LOG_INTERVAL {
             return None;
         }
-        *logged = now;
-        Some(std::mem::take(since))
+
+        occurrences.logged_at = now;
+        Some(std::mem::take(&mut occurrences.count))
     }
 }
 

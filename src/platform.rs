@@ -46,7 +46,7 @@ pub(crate) fn unix_ms() -> u64 {
 
 /// Returns the milliseconds since boot, including the time for which the machine slept.
 pub(crate) fn uptime_ms() -> i64 {
-    std::time::Duration::try_from(clock_gettime(system::UPTIME_CLOCK)).map_or(0, |it| it.as_millis() as i64)
+    std::time::Duration::try_from(clock_gettime(system::UPTIME_CLOCK)).map_or(0, |uptime| uptime.as_millis() as i64)
 }
 
 /// Returns the Unix time in seconds at which the machine booted.
@@ -68,7 +68,7 @@ pub(crate) fn host_name() -> Option<String> {
 
 fn uuid(text: &str) -> Option<u128> {
     let digits = trimmed(text).replace('-', "");
-    u128::from_str_radix(&digits, 16).ok().filter(|_| digits.len() == 32)
+    if digits.len() == 32 { u128::from_str_radix(&digits, 16).ok() } else { None }
 }
 
 fn trimmed(text: &str) -> &str {

@@ -130,12 +130,16 @@ impl Default for Telemetry {
         let reloads = Family::<Labels, Counter>::default();
         let estimate_errors: Family<_, _, fn() -> Histogram> =
             Family::new_with_constructor(|| Histogram::new([0.0, 0.1, 0.25, 0.5, 0.75, 0.9, 1.0, 2.0, 10.0]));
+
         // Create these series at 0, because Prometheus detects no increase in a series that first appears with 1.
         for result in ["changed", "refused"] {
             drop(reloads.get_or_create(&labels(&[("result", result)])));
         }
-        let [over, under] =
-            ["over", "under"].map(|way| estimate_errors.get_or_create(&labels(&[("way", way)])).clone());
+
+        let series = |way| estimate_errors.get_or_create(&labels(&[("way", way)])).clone();
+        let over = series("over");
+        let under = series("under");
+
         Self {
             requests: RequestMetrics::default(),
             waits: Histogram::new([
@@ -302,8 +306,9 @@ impl Telemetry {
     pub fn decisions(&self) -> Decisions {
         let mut ns = self.decision_ns.lock().ignore_poison().clone();
         ns.sort_unstable();
-        let [p50, p99] = [50, 99].map(|percent| ns.get(ns.len() * percent / 100).copied().unwrap_or(0));
-        Decisions { p50, p99, samples: ns.len() }
+
+        let percentile = |percent: usize| ns.get(ns.len() * percent / 100).copied().unwrap_or(0);
+        Decisions { p50: percentile(50), p99: percentile(99), samples: ns.len() }
     }
 
     /// Renders all metrics as OpenMetrics text, which Prometheus has accepted since 2.5. [`classic`] converts it to the
@@ -332,9 +337,11 @@ impl Telemetry {
         registry.register("caller_budget_warnings", "Callers that passed 80% of a budget", self.nearly_spent.clone());
         registry.register("missing_labels", "Requests that lacked the label of a rule", self.missing_labels.clone());
         registry.register("config_reloads", "Configuration reloads, by result", self.reloads.clone());
+
         rejected_files(&mut registry, &self.reload_states);
         failing_credentials(&mut registry, &self.credential_states);
         self.issuers.register(&mut registry);
+
         let help = "Connections over max_connections and requests with oversized headers, rejected before any limit was \
              checked";
         registry.register("callers_turned_away", help, self.turned_away.clone());
@@ -344,11 +351,13 @@ impl Telemetry {
         registry.register("late_requests", help, self.late.clone());
         let help = "Requests sent to an upstream, by outcome";
         registry.register("upstream_responses", help, self.answered.clone());
+
         let refused = limits(&mut registry, status);
         for ((deployment, reason), count) in self.refused.lock().ignore_poison().iter() {
             refused.get_or_create(&labels(&[("deployment", deployment), ("reason", reason)])).inc_by(*count);
         }
         slots::register(&mut registry, &self.slots.lock().ignore_poison(), &refused);
+
         let paused = Seconds::default();
         registry.register(
             "upstream_paused_seconds",
@@ -358,12 +367,14 @@ impl Telemetry {
         for (limit, left) in pauses {
             paused.get_or_create(&labels(&[("deployment", limit)])).set(left.as_secs_f64());
         }
+
         upstream_limits(&mut registry, &self.learned.lock().ignore_poison());
         callers(&mut registry, &self.callers.list());
         self.dry_run.register(&mut registry, status);
         classes(&mut registry, &self.classes.lock().ignore_poison());
         let (budgets, fills) = self.budgets.lock().ignore_poison().clone();
         budgets::register(&mut registry, &budgets, &fills);
+
         let unplaced: Counter = Counter::default();
         unplaced.inc_by(self.unplaced.load(Ordering::Relaxed));
         registry.register(
@@ -371,34 +382,41 @@ impl Telemetry {
             "Hits that Envoy refunded but that matched no charge on any pod",
             unplaced,
         );
+
         process::register(&mut registry, status);
         peers(&mut registry, status);
         budget_share(&mut registry, status);
         below_limit(&mut registry, status, &self.below_limit.lock().ignore_poison());
         silent_peers(&mut registry, status, &self.silent_peers.lock().ignore_poison());
+
         let dropped: Counter = Counter::default();
         dropped.inc_by(LogOutput::dropped());
         registry.register("log_lines_dropped", "Log lines lost because standard error could not be written", dropped);
+
         let help = "Silent pods whose share of the limits this pod has reclaimed";
         registry.register("pods_reclaimed", help, self.reclaimed.clone());
         self.takeovers.lock().ignore_poison().register(&mut registry, status);
         usage_log::register(&mut registry, &self.usage_log.lock().ignore_poison());
+
         if let Some(fallback) = *self.fallback.lock().ignore_poison() {
             let help = "1 while the Kubernetes API is unavailable and peers are discovered through DNS only";
             let gauge: Gauge = Gauge::default();
             gauge.set(i64::from(fallback));
             registry.register("discovery_fallback", help, gauge);
         }
+
         let listed = gauges(&mut registry, "discovery_name_pods", "Pods that each of several DNS names lists");
         for site in self.sites.lock().ignore_poison().iter() {
             listed.get_or_create(&labels(&[("name", &site.name)])).set(site.listed as i64);
         }
+
         let frames =
             counters(&mut registry, "frames_rejected", "Gossip datagrams dropped without being processed, by reason");
         for (reason, count) in rejected {
             frames.get_or_create(&labels(&[("reason", reason)])).inc_by(*count);
         }
         traffic(&mut registry, &self.traffic.lock().ignore_poison());
+
         let mut text = String::new();
         // Writing to a string fails only if a metric's own encoding does.
         let _ = encode(&mut text, &registry);

@@ -18,6 +18,7 @@ impl Metrics for Telemetry {
         if !number.is_multiple_of(DECISION_SAMPLE) {
             return;
         }
+
         let ns = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
         let mut ring = self.decision_ns.lock().ignore_poison();
         let index = usize::try_from(number / DECISION_SAMPLE).unwrap_or(0) % DECISIONS;
@@ -52,27 +53,42 @@ impl Metrics for Telemetry {
         let route = self.requests.route(request.model, request.deployment);
         let team = request.team.map(|team| self.requests.team(team));
         let is_abandoned = request.settlement.is_some_and(|settlement| settlement.is_abandoned);
+        let status = if is_abandoned { CLIENT_LEFT } else { request.status.unwrap_or(CLIENT_LEFT) };
+
         for series in [&route].into_iter().chain(&team) {
-            series.count(request.status.filter(|_| !is_abandoned).unwrap_or(CLIENT_LEFT));
-            request.first_token.inspect(|time| series.observe_first_token(*time));
+            series.count(status);
+            if let Some(time) = request.first_token {
+                series.observe_first_token(time);
+            }
             if let Some(settlement) = request.settlement {
                 series.observe_duration(request.duration);
                 series.add_tokens(settlement.tokens);
             }
         }
+
         if let Some((team, cost)) = team.zip(request.settlement.and_then(|settlement| settlement.cost)) {
             team.add_cost(cost.total);
         }
-        if let Some((settlement, status)) = request.settlement.zip(request.status) {
-            let outcome = match UpstreamOutcome::of(status) {
-                UpstreamOutcome::ServerError if request.is_unsent => Some(UpstreamOutcome::Unreachable),
-                // The response came from a cache or from another limit.
-                _ if request.is_unsent => None,
-                _ if settlement.outcome == Outcome::Cut && !is_abandoned => Some(UpstreamOutcome::Cut),
-                outcome => Some(outcome),
-            };
-            outcome.inspect(|outcome| self.answered(request.deployment, outcome.name()));
+
+        if let Some(outcome) = upstream_outcome(request) {
+            self.answered(request.deployment, outcome.name());
         }
+
         self.requests.in_flight.dec();
     }
+}
+
+/// Returns the outcome of a request at its upstream, or `None` if it has none.
+fn upstream_outcome(request: &EndedRequest<'_>) -> Option<UpstreamOutcome> {
+    let settlement = request.settlement?;
+    let outcome = UpstreamOutcome::of(request.status?);
+
+    if request.is_unsent {
+        // Any other response came from a cache or from another limit.
+        return (outcome == UpstreamOutcome::ServerError).then_some(UpstreamOutcome::Unreachable);
+    }
+    if settlement.outcome == Outcome::Cut && !settlement.is_abandoned {
+        return Some(UpstreamOutcome::Cut);
+    }
+    Some(outcome)
 }

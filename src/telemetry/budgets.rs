@@ -186,6 +186,7 @@ pub(super) fn register(registry: &mut Registry, budgets: &[AccountUsage], fills:
             used.get_or_create(&set).set(usage.used);
         }
     }
+
     let help = "Callers that a limit longer than a minute tracks in the current window, divided by node.max_callers";
     let filled = family(registry, "callers_fill_ratio", help);
     for CallerFill { each, unit, window, ratio } in fills {
@@ -201,6 +202,7 @@ pub(crate) fn window_name(quota: crate::Quota) -> String {
     if kind.zone().is_some() {
         return kind.name().to_owned();
     }
+
     let prefix = if kind == crate::quota::WindowKind::Fixed { String::new() } else { format!("{}-", kind.name()) };
     prefix + &length_name(quota.window())
 }

@@ -102,17 +102,23 @@ impl BusyCallers {
         self.record_at(each, &who[..end], asked, Instant::now());
     }
 
-    fn record_at(&self, each: &str, who: &str, asked: CallerUsage, now: Instant) {
+    fn record_at(&self, each: &str, caller: &str, usage: CallerUsage, now: Instant) {
         let mut kinds = self.0.lock().ignore_poison();
         if !kinds.contains_key(each) {
-            let (current, previous) = Default::default();
-            let new = Kind { total: CallerUsage::default(), began: now, since: now, current, previous };
+            let new = Kind {
+                total: CallerUsage::default(),
+                began: now,
+                since: now,
+                current: BTreeMap::new(),
+                previous: BTreeMap::new(),
+            };
             kinds.insert(each.to_owned(), new);
         }
+
         if let Some(kind) = kinds.get_mut(each) {
             kind.rotate(now);
-            kind.total.add(asked);
-            kind.count(who).add(asked);
+            kind.total.add(usage);
+            kind.count(caller).add(usage);
         }
     }
 
@@ -145,28 +151,31 @@ impl Kind {
         }
     }
 
-    fn count(&mut self, who: &str) -> &mut CallerUsage {
-        if !self.current.contains_key(who) && self.current.len() >= MAX_TRACKED {
-            let least = self.current.iter().min_by_key(|(_, asked)| asked.requests.saturating_add(asked.rejected()));
-            if let Some(least) = least.map(|(who, _)| who.clone()) {
+    fn count(&mut self, caller: &str) -> &mut CallerUsage {
+        if !self.current.contains_key(caller) && self.current.len() >= MAX_TRACKED {
+            let least = self.current.iter().min_by_key(|(_, usage)| usage.requests.saturating_add(usage.rejected()));
+            if let Some(least) = least.map(|(caller, _)| caller.clone()) {
                 self.current.remove(&least);
             }
         }
-        self.current.entry(who.to_owned()).or_default()
+
+        self.current.entry(caller.to_owned()).or_default()
     }
 
     fn busiest(&self) -> Vec<CallerStatus> {
         let mut all = self.current.clone();
-        for (who, asked) in &self.previous {
-            all.entry(who.clone()).or_default().add(*asked);
+        for (caller, usage) in &self.previous {
+            all.entry(caller.clone()).or_default().add(*usage);
         }
         let all = all.into_iter().map(|(who, asked)| CallerStatus { who, asked: asked.with_all_rejections() });
         let mut all: Vec<CallerStatus> = all.collect();
+
         all.sort_by_key(|caller| std::cmp::Reverse((caller.asked.refused_any, caller.asked.tokens)));
         let refused = all.iter().take(MAX_LISTED).filter(|caller| caller.asked.refused_any > 0).count();
         // Keep the most rejected callers, followed by those with the highest usage among the rest.
         all[refused..].sort_by_key(|caller| std::cmp::Reverse((caller.asked.tokens, caller.asked.requests)));
         all.truncate(refused + MAX_LISTED);
+
         all.sort_by_key(|caller| std::cmp::Reverse((caller.asked.tokens, caller.asked.requests, caller.asked.refused)));
         all
     }

@@ -5,13 +5,14 @@
 pub fn classic(openmetrics: &str) -> String {
     let mut text = String::with_capacity(openmetrics.len());
     let mut help = None;
+
     for line in openmetrics.lines().filter(|line| *line != "# EOF") {
-        if let Some(of) = line.strip_prefix("# HELP ") {
+        if let Some(rest) = line.strip_prefix("# HELP ") {
             // Hold the line back until the `# TYPE` line shows whether the name needs `_total`.
-            help = Some(of);
-        } else if let Some((name, kind)) = line.strip_prefix("# TYPE ").and_then(|of| of.split_once(' ')) {
+            help = Some(rest);
+        } else if let Some((name, kind)) = line.strip_prefix("# TYPE ").and_then(|rest| rest.split_once(' ')) {
             let total = if kind == "counter" { "_total" } else { "" };
-            if let Some(help_text) = help.take().and_then(|of| of.strip_prefix(name)) {
+            if let Some(help_text) = help.take().and_then(|rest| rest.strip_prefix(name)) {
                 text.push_str(&format!("# HELP {name}{total}{help_text}\n"));
             }
             text.push_str(&format!("# TYPE {name}{total} {kind}\n"));
@@ -20,5 +21,6 @@ pub fn classic(openmetrics: &str) -> String {
             text.push('\n');
         }
     }
+
     text
 }

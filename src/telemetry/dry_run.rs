@@ -56,7 +56,11 @@ pub struct WouldRefuseCaller {
 }
 
 /// The total of a limit, and the counts of its callers.
-type Counts = (u64, BTreeMap<String, u64>);
+#[derive(Clone, Debug, Default)]
+struct Counts {
+    total: u64,
+    callers: BTreeMap<String, u64>,
+}
 
 /// The counts of all observed limits, by deployment, kind of caller and limit.
 #[derive(Debug, Default)]
@@ -87,13 +91,15 @@ impl DryRun {
 
     /// Counts a request that a per-caller limit would have rejected.
     pub fn count_caller(&self, each: &str, who: &str, limit: &str) {
-        let who: String = who.chars().take(MAX_NAME_CHARS).collect();
+        let name: String = who.chars().take(MAX_NAME_CHARS).collect();
         self.update(["", each, limit], |callers| {
-            if callers.len() >= MAX_TRACKED && !callers.contains_key(&who) {
-                let lowest = callers.iter().min_by_key(|(_, count)| **count).map(|(who, _)| who.clone());
-                lowest.map(|who| callers.remove(&who));
+            if callers.len() >= MAX_TRACKED && !callers.contains_key(&name) {
+                let lowest = callers.iter().min_by_key(|(_, count)| **count).map(|(name, _)| name.clone());
+                if let Some(lowest) = lowest {
+                    callers.remove(&lowest);
+                }
             }
-            *callers.entry(who).or_default() += 1;
+            *callers.entry(name).or_default() += 1;
         });
     }
 
@@ -108,7 +114,7 @@ impl DryRun {
     fn update(&self, limit: [&str; 3], update_callers: impl FnOnce(&mut BTreeMap<String, u64>)) {
         let limit = limit.map(str::to_owned);
         let mut all = self.0.lock().ignore_poison();
-        let (total, callers) = all.entry(limit).or_default();
+        let Counts { total, callers } = all.entry(limit).or_default();
         *total += 1;
         update_callers(callers);
     }
@@ -122,14 +128,16 @@ impl DryRun {
             count: limit.observed,
             ..WouldRefuse::default()
         });
+
         let all = self.0.lock().ignore_poison().clone();
-        let others = all.into_iter().map(|([deployment, each, limit], (count, callers))| {
+        let others = all.into_iter().map(|([deployment, each, limit], Counts { total, callers })| {
             let mut callers: Vec<_> =
                 callers.into_iter().map(|(who, count)| WouldRefuseCaller { who, count }).collect();
             callers.sort_by_key(|caller| Reverse(caller.count));
             callers.truncate(MAX_LISTED);
-            WouldRefuse { deployment, each, limit, count, callers }
+            WouldRefuse { deployment, each, limit, count: total, callers }
         });
+
         rates.chain(others).collect()
     }
 
@@ -157,6 +165,6 @@ mod tests {
         assert_eq!((users.count, users.callers.len()), (2_000, MAX_LISTED));
         assert_eq!(users.callers[0], WouldRefuseCaller { who: "alice".into(), count: 1_000 });
         assert_eq!(users.callers[1].who.len(), MAX_NAME_CHARS);
-        assert!(dry_run.0.lock().unwrap().values().all(|(_, callers)| callers.len() == MAX_TRACKED));
+        assert!(dry_run.0.lock().unwrap().values().all(|counts| counts.callers.len() == MAX_TRACKED));
     }
 }

@@ -44,6 +44,7 @@ impl History {
         let mut samples = self.0.lock().ignore_poison();
         samples.advance_to(unix_ms / MINUTE_MS);
         let slot = slot(samples.minute);
+
         for (limit, quota, used, allowed) in usage {
             let permille = u128::from(used) * 1_000 / u128::from(allowed.max(1));
             let permille = u16::try_from(permille).unwrap_or(u16::MAX);
@@ -76,8 +77,11 @@ impl Samples {
     fn advance_to(&mut self, minute: u64) {
         let begun = minute.saturating_sub(self.minute).min(MINUTES as u64);
         for minute in minute.saturating_sub(begun) + 1..=minute {
-            self.quotas.values_mut().for_each(|minutes| minutes[slot(minute)] = 0);
+            for minutes in self.quotas.values_mut() {
+                minutes[slot(minute)] = 0;
+            }
         }
+
         if begun > 0 {
             self.minute = minute;
             self.quotas.retain(|_, minutes| minutes.iter().any(|permille| *permille > 0));

@@ -78,6 +78,7 @@ impl Issuers {
         registry.register("jwt_rejected", "Requests whose JWT was rejected, by reason", self.rejected.clone());
         let failing = gauges(registry, "issuer_failing", "1 while the latest fetch of an issuer's signing keys failed");
         let keys = gauges(registry, "issuer_keys", "Usable signing keys of an issuer");
+
         for status in self.list() {
             let labels = labels(&[("issuer", &status.issuer)]);
             failing.get_or_create(&labels).set(status.failing.is_some().into());

@@ -24,8 +24,8 @@ impl LearnedLimit {
     pub fn all<'a>(limiter: &Limiter, limits: impl Iterator<Item = &'a str>) -> BTreeMap<String, Vec<Self>> {
         let known = limiter.learned();
         let learned = limits.map(|name| {
-            let of_it = known.iter().filter(|(limit, ..)| *limit == LimitId::of(name));
-            let learned = of_it.map(|(_, unit, learned, _)| Self {
+            let of_limit = known.iter().filter(|(limit, ..)| *limit == LimitId::of(name));
+            let learned = of_limit.map(|(_, unit, learned, _)| Self {
                 unit: unit.name().to_owned(),
                 limit: learned.limit,
                 used_by_others: learned.others,

@@ -115,19 +115,24 @@ impl Queue {
             state.dropped += 1;
             return;
         }
+
         let was_idle = state.bytes == 0;
         state.bytes += line.len();
         state.lines.push_back(line.into());
-        if was_idle {
-            self.changed.notify_all();
-            let now = Instant::now();
-            if state.second.is_none_or(|start| now.duration_since(start) >= Duration::from_secs(1)) {
-                (state.second, state.waited) = (Some(now), Duration::ZERO);
-            }
-            let left = WAIT_PER_SECOND.saturating_sub(state.waited);
-            let mut state = self.wait_until_idle(state, left);
-            state.waited += now.elapsed();
+        if !was_idle {
+            return;
         }
+        self.changed.notify_all();
+
+        // Wait for the line to be written, for as long as this second's allowance lasts.
+        let now = Instant::now();
+        if state.second.is_none_or(|start| now.duration_since(start) >= Duration::from_secs(1)) {
+            state.second = Some(now);
+            state.waited = Duration::ZERO;
+        }
+        let left = WAIT_PER_SECOND.saturating_sub(state.waited);
+        let mut state = self.wait_until_idle(state, left);
+        state.waited += now.elapsed();
     }
 
     /// Writes a line last if the reader keeps up, and otherwise next.
@@ -145,10 +150,13 @@ impl Queue {
             let waiting = self.changed.wait_while(self.lock(), |state| state.lines.is_empty());
             let Some(line) = waiting.ignore_poison().lines.pop_front() else { continue };
             let is_written = write_line(&output, &line).is_ok();
+
             let mut state = self.lock();
             state.dropped += u64::from(!is_written);
             if is_written && state.lines.is_empty() && state.dropped > reported {
-                let lost = state.dropped - std::mem::replace(&mut reported, state.dropped);
+                let lost = state.dropped - reported;
+                reported = state.dropped;
+                // The warning is itself a log line, and queueing it takes this lock.
                 drop(state);
                 tracing::warn!(
                     event = "log_lines_dropped",
@@ -157,6 +165,7 @@ impl Queue {
                 );
                 state = self.lock();
             }
+
             state.bytes -= line.len();
             self.changed.notify_all();
         }

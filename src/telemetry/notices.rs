@@ -52,9 +52,16 @@ pub struct FailingLookup {
     pub why: String,
 }
 
-/// The number of events and the time of the last one.
+/// The recent events under each pair of names.
 #[derive(Debug, Default)]
-pub(crate) struct Notices(Mutex<BTreeMap<[String; 2], (u64, Instant)>>);
+pub(crate) struct Notices(Mutex<BTreeMap<[String; 2], Events>>);
+
+/// The number of events and the time of the last one.
+#[derive(Debug)]
+struct Events {
+    count: u64,
+    last: Instant,
+}
 
 #[cfg_attr(
     not(feature = "server"),
@@ -64,11 +71,15 @@ impl Notices {
     pub(crate) fn record(&self, names: [&str; 2]) {
         let mut all = self.0.lock().ignore_poison();
         let now = Instant::now();
-        let entry = all.entry(names.map(str::to_owned)).or_insert((0, now));
-        *entry = (entry.0 + 1, now);
+        let events = all.entry(names.map(str::to_owned)).or_insert(Events { count: 0, last: now });
+        events.count += 1;
+        events.last = now;
+
         if all.len() > MAX_LISTED {
-            let oldest = all.iter().min_by_key(|(_, (_, last))| *last).map(|(key, _)| key.clone());
-            oldest.and_then(|key| all.remove(&key));
+            let oldest = all.iter().min_by_key(|(_, events)| events.last).map(|(names, _)| names.clone());
+            if let Some(oldest) = oldest {
+                all.remove(&oldest);
+            }
         }
     }
 
@@ -83,7 +94,7 @@ impl Notices {
 
     pub(crate) fn list<T>(&self, entry: impl Fn([String; 2], u64) -> T) -> Vec<T> {
         let mut all = self.0.lock().ignore_poison();
-        all.retain(|_, (_, last)| last.elapsed() < RETENTION);
-        all.iter().map(|(names, (count, _))| entry(names.clone(), *count)).collect()
+        all.retain(|_, events| events.last.elapsed() < RETENTION);
+        all.iter().map(|(names, events)| entry(names.clone(), events.count)).collect()
     }
 }

@@ -49,7 +49,8 @@ pub(super) struct Minute {
 
 impl Minute {
     pub(super) fn observe(&mut self, time: Duration) {
-        self.durations[BUCKETS.partition_point(|end| *end < time.as_secs_f64()).min(BUCKETS.len() - 1)] += 1;
+        let bucket = BUCKETS.partition_point(|end| *end < time.as_secs_f64()).min(BUCKETS.len() - 1);
+        self.durations[bucket] += 1;
     }
 }
 
@@ -78,20 +79,23 @@ impl Recent {
     pub(super) fn read(&self, deployment: &str, now: Instant) -> Option<RecentTraffic> {
         let age = now.duration_since(self.started).as_secs();
         let first = (age / 60 + 1).saturating_sub(MINUTES);
+
         let minutes = self.minutes.lock().ignore_poison();
-        let sum = |of: &dyn Fn(&Minute) -> u64| minutes.iter().filter(|it| it.number >= first).map(of).sum::<u64>();
-        let up_to = |bucket: usize| sum(&|it| it.durations[..=bucket].iter().sum());
+        let sum =
+            |of: &dyn Fn(&Minute) -> u64| minutes.iter().filter(|minute| minute.number >= first).map(of).sum::<u64>();
+        let up_to = |bucket: usize| sum(&|minute| minute.durations[..=bucket].iter().sum());
         let percentile = |percent: u64| {
             let rank = (up_to(BUCKETS.len() - 1) * percent).div_ceil(100).max(1);
             (0..BUCKETS.len()).find(|bucket| up_to(*bucket) >= rank).map(|bucket| BUCKETS[bucket])
         };
+
         (minutes.front()?.number >= first).then(|| RecentTraffic {
             deployment: deployment.to_owned(),
             seconds: age - first * 60 + 1,
-            requests: sum(&|it| it.requests),
-            rejected: sum(&|it| it.rejected),
-            failed: sum(&|it| it.failed),
-            upstream_errors: sum(&|it| it.upstream_errors),
+            requests: sum(&|minute| minute.requests),
+            rejected: sum(&|minute| minute.rejected),
+            failed: sum(&|minute| minute.failed),
+            upstream_errors: sum(&|minute| minute.upstream_errors),
             p50_seconds: percentile(50),
             p95_seconds: percentile(95),
         })

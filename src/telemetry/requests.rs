@@ -84,8 +84,10 @@ struct Teams {
     series: BTreeMap<String, Arc<Series>>,
     /// The teams that the callers file names.
     listed: BTreeSet<String>,
-    /// How many teams have series, of those that were unlisted and listed at their first request.
-    counts: [usize; 2],
+    /// How many teams have series, of those that were listed at their first request.
+    listed_count: usize,
+    /// The same for those that were not.
+    unlisted_count: usize,
 }
 
 /// The series of one team, or of one model at one deployment. Each is created on first use and then cached, because a
@@ -123,10 +125,13 @@ impl RequestMetrics {
     pub fn route(&self, model: &str, deployment: &str) -> Arc<Series> {
         {
             let routes = self.routes.read().ignore_poison();
-            if let Some(series) = routes.series.get(routes.label(model, deployment)).and_then(|of| of.get(deployment)) {
+            if let Some(series) =
+                routes.series.get(routes.label(model, deployment)).and_then(|deployments| deployments.get(deployment))
+            {
                 return Arc::clone(series);
             }
         }
+
         let routes = &mut *self.routes.write().ignore_poison();
         let model = routes.label(model, deployment);
         let series = routes.series.entry(model.to_owned()).or_default().entry(deployment.to_owned());
@@ -148,10 +153,15 @@ impl RequestMetrics {
                 return Arc::clone(series);
             }
         }
+
         let teams = &mut *self.teams.write().ignore_poison();
         let team = teams.label(team);
         Arc::clone(teams.series.entry(team.to_owned()).or_insert_with(|| {
-            teams.counts[usize::from(teams.listed.contains(team))] += usize::from(team != OVERFLOW);
+            if team != OVERFLOW {
+                let count =
+                    if teams.listed.contains(team) { &mut teams.listed_count } else { &mut teams.unlisted_count };
+                *count += 1;
+            }
             Series::new(&self.by_team, &[("team", team)], None)
         }))
     }
@@ -160,7 +170,12 @@ impl RequestMetrics {
     /// all of them fit, their counters start at zero, because `increase()` cannot see a series' first sample.
     pub fn set_listed_teams(&self, listed: BTreeSet<String>) {
         self.teams.write().ignore_poison().listed.clone_from(&listed);
-        for series in listed.iter().filter(|_| listed.len() <= MAX_TEAMS).map(|team| self.team(team)) {
+        if listed.len() > MAX_TEAMS {
+            return;
+        }
+
+        for team in &listed {
+            let series = self.team(team);
             series.add_tokens(TokenCounts::default());
             series.add_cost(Usd::default());
             for status in ["200", "429"] {
@@ -171,7 +186,8 @@ impl RequestMetrics {
 
     /// Returns the requests of the last minutes, for each deployment that had any.
     pub fn recent(&self) -> Vec<RecentTraffic> {
-        let (all, now) = (self.recent.lock().ignore_poison().clone(), Instant::now());
+        let all = self.recent.lock().ignore_poison().clone();
+        let now = Instant::now();
         all.iter().filter_map(|(deployment, recent)| recent.read(deployment, now)).collect()
     }
 
@@ -189,6 +205,7 @@ impl RequestMetrics {
         self.by_team.register(registry, "team_", "by team");
         registry.register("team_cost_usd", "Cost of requests with a known price, by team", self.by_team.cost.clone());
         registry.register("active_requests", "Client requests whose response has not ended", self.in_flight.clone());
+
         let RecordMetrics { written, dropped, failing } = self.records.clone();
         registry.register("usage_records_written", "Usage records written to proxy.usage_log", written);
         registry.register("usage_records_dropped", "Usage records lost because the queue was full", dropped);
@@ -199,7 +216,7 @@ impl RequestMetrics {
 impl Routes {
     /// Returns the `model` label of a pair.
     fn label<'a>(&self, model: &'a str, deployment: &str) -> &'a str {
-        let is_known = || self.series.get(model).is_some_and(|of| of.contains_key(deployment));
+        let is_known = || self.series.get(model).is_some_and(|deployments| deployments.contains_key(deployment));
         if self.count < MAX_ROUTES || is_known() { model } else { OVERFLOW }
     }
 }
@@ -207,8 +224,8 @@ impl Routes {
 impl Teams {
     /// Returns the `team` label of a team.
     fn label<'a>(&self, team: &'a str) -> &'a str {
-        let has_room = self.counts[usize::from(self.listed.contains(team))] < MAX_TEAMS;
-        if has_room || self.series.contains_key(team) { team } else { OVERFLOW }
+        let count = if self.listed.contains(team) { self.listed_count } else { self.unlisted_count };
+        if count < MAX_TEAMS || self.series.contains_key(team) { team } else { OVERFLOW }
     }
 }
 
@@ -266,19 +283,25 @@ impl Series {
             minute.rejected += u64::from(status == 429);
             minute.failed += u64::from(status >= 500);
         });
-        let statuses = || self.statuses.lock().ignore_poison();
-        if statuses().iter().find(|(known, _)| *known == status).map(|(_, counter)| counter.inc()).is_none() {
-            // Not under the lock, because creating a series waits for a scrape in progress.
-            let counter = self.counter(&self.families.requests, ("status", &status.to_string()));
+
+        let statuses = self.statuses.lock().ignore_poison();
+        if let Some((_, counter)) = statuses.iter().find(|(known, _)| *known == status) {
             counter.inc();
-            statuses().push((status, counter));
+            return;
         }
+        drop(statuses);
+
+        // Not under the lock, because creating a series waits for a scrape in progress.
+        let counter = self.counter(&self.families.requests, ("status", &status.to_string()));
+        counter.inc();
+        self.statuses.lock().ignore_poison().push((status, counter));
     }
 
     /// Adds the tokens of an attempt.
     pub fn add_tokens(&self, tokens: TokenCounts) {
         let types = ["input", "cached_input", "cache_write", "output"];
-        let counters = self.tokens.get_or_init(|| types.map(|it| self.counter(&self.families.tokens, ("type", it))));
+        let counters =
+            self.tokens.get_or_init(|| types.map(|kind| self.counter(&self.families.tokens, ("type", kind))));
         let amounts = [tokens.input, tokens.cached_input, tokens.cache_write, tokens.output];
         for (counter, amount) in counters.iter().zip(amounts) {
             counter.inc_by(amount);

@@ -40,9 +40,11 @@ pub(super) fn rejected_files(registry: &mut Registry, states: &ReloadStates) {
     let any: Gauge = Gauge::default();
     any.set(i64::from(!rejections.is_empty()));
     registry.register("config_refused", "1 while a configuration file is rejected as invalid or unreadable", any);
+
     let rules: Gauge = Gauge::default();
     rules.set(rejections.iter().map(|rejection| rejection.rules as i64).sum());
     registry.register("rules_skipped", "Rate limit rules that were not applied because they are invalid", rules);
+
     let files = gauges(registry, "file_refused", "1 for each file that is rejected as invalid or unreadable");
     for rejection in &rejections {
         files.get_or_create(&labels(&[("file", &rejection.file)])).set(1);
@@ -102,6 +104,7 @@ pub(super) fn limits(registry: &mut Registry, status: &Status) -> Family<Labels,
     );
     let help = "Estimated number of units by which reservations exceed the limit in the current window (not a bound)";
     let expected = gauges(registry, "overshoot_expected", help);
+
     let admitted = counters(registry, "admitted", "Units reserved by this pod");
     let refunded = counters(registry, "refunded", "Units reserved and later refunded by this pod");
     let help = "Units that this pod spent over the limit, within what the mode allows";
@@ -111,6 +114,7 @@ pub(super) fn limits(registry: &mut Registry, status: &Status) -> Family<Labels,
     let refused = counters(registry, "refused", "Requests rejected by this pod, by reason");
     let mismatch =
         gauges(registry, "config_mismatch", "1 for each peer that has a different limit configured for the deployment");
+
     for status in &status.limits {
         let name = status.name.as_str();
         for (standing, counts, over) in &status.quotas {
@@ -118,30 +122,36 @@ pub(super) fn limits(registry: &mut Registry, status: &Status) -> Family<Labels,
             if is_paired_bucket(standing.quota, status.quotas.iter().map(|(other, ..)| other.quota)) {
                 continue;
             }
+
             let window = format!("{:?}", standing.quota.window());
             let unit = standing.quota.unit().name();
             let set = labels(&[("deployment", name), ("unit", unit), ("window", &window)]);
             limit.get_or_create(&set).set(gauge_value(standing.limit));
             used.get_or_create(&set).set(gauge_value(standing.used));
             spendable.get_or_create(&set).set(gauge_value(standing.spendable));
+
             // The margin includes what a long window has not released yet, which no pod holds.
             let held = standing.margin_unreachable.saturating_sub(standing.limit.saturating_sub(standing.vested));
             unreachable.get_or_create(&set).set(gauge_value(held));
+
             admitted.get_or_create(&set).inc_by(counts.admitted);
             refunded.get_or_create(&set).inc_by(counts.refunded);
             overshoot.get_or_create(&set).inc_by(counts.overshoot);
             uncovered.get_or_create(&set).inc_by(counts.uncovered);
+
             // `observe` mode has no overshoot bound.
             if let Some(over) = over {
                 bound.get_or_create(&set).set(gauge_value(over.bound));
                 expected.get_or_create(&set).set(gauge_value(over.expected));
             }
+
             for (reachable, units) in [("true", standing.margin_reachable), ("false", standing.margin_unreachable)] {
                 let mut set = set.clone();
                 set.push(("reachable".into(), reachable.into()));
                 margin.get_or_create(&set).set(gauge_value(units));
             }
         }
+
         for (reason, count) in &status.refused {
             refused.get_or_create(&labels(&[("deployment", name), ("reason", reason)])).inc_by(*count);
         }
@@ -149,6 +159,7 @@ pub(super) fn limits(registry: &mut Registry, status: &Status) -> Family<Labels,
             mismatch.get_or_create(&labels(&[("deployment", name), ("peer", &other.peer.to_string())])).set(1);
         }
     }
+
     refused
 }
 
@@ -161,6 +172,7 @@ pub(super) fn traffic(registry: &mut Registry, traffic: &[Traffic]) {
         "gossip_received_bytes",
         "Bytes of authenticated gossip received, without IP and UDP headers",
     );
+
     for way in traffic {
         let set = labels(&[("way", way.way)]);
         sent.get_or_create(&set).inc_by(way.sent);
@@ -175,6 +187,7 @@ pub(super) fn callers(registry: &mut Registry, callers: &[CallersStatus]) {
     let requests =
         counters(registry, "caller_requests", "Requests subject to per-caller limits, by kind of caller and outcome");
     let tokens = counters(registry, "caller_tokens", "Tokens charged to per-caller limits, by kind of caller");
+
     for kind in callers {
         for (outcome, count) in [("admitted", kind.total.requests), ("refused", kind.total.refused)] {
             requests.get_or_create(&labels(&[("each", &kind.each), ("outcome", outcome)])).inc_by(count);
@@ -192,10 +205,13 @@ pub(super) fn upstream_limits(registry: &mut Registry, learned: &BTreeMap<String
         "upstream_used_by_others",
         "Units per minute of the upstream's limit used by clients outside this fleet",
     );
-    for (name, learned) in learned.iter().flat_map(|(name, all)| all.iter().map(move |learned| (name, learned))) {
-        let set = labels(&[("deployment", name), ("unit", &learned.unit)]);
-        limit.get_or_create(&set).set(gauge_value(learned.limit));
-        others.get_or_create(&set).set(gauge_value(learned.used_by_others));
+
+    for (name, all) in learned {
+        for learned in all {
+            let set = labels(&[("deployment", name), ("unit", &learned.unit)]);
+            limit.get_or_create(&set).set(gauge_value(learned.limit));
+            others.get_or_create(&set).set(gauge_value(learned.used_by_others));
+        }
     }
 }
 
@@ -203,6 +219,7 @@ pub(super) fn classes(registry: &mut Registry, limits: &[(String, Vec<Class>)]) 
     if limits.is_empty() {
         return;
     }
+
     let used = gauges(
         registry,
         "class_used",
@@ -217,6 +234,7 @@ pub(super) fn classes(registry: &mut Registry, limits: &[(String, Vec<Class>)]) 
     );
     let waiting = gauges(registry, "class_waiting", "Requests of a caller class currently queued on this pod");
     let refused = counters(registry, "class_refused", "Requests of a caller class rejected by this pod");
+
     for (limit, class) in limits.iter().flat_map(|(limit, classes)| classes.iter().map(move |class| (limit, class))) {
         let set = labels(&[("deployment", limit), ("class", &class.name)]);
         waiting.get_or_create(&set).set(gauge_value(class.waiting as u64));
@@ -241,12 +259,13 @@ pub(super) fn peers(registry: &mut Registry, status: &Status) {
         "roster_blocked",
         "1 for each replica that keeps this pod from getting all or part of its share of the limits",
     );
+
     for reachable in [true, false] {
         let among = status.peers.iter().filter(|peer| peer.reachable == reachable && peer.gone.is_none()).count();
-        count
-            .get_or_create(&labels(&[("reachable", if reachable { "true" } else { "false" })]))
-            .set(gauge_value(among as u64));
+        let set = labels(&[("reachable", if reachable { "true" } else { "false" })]);
+        count.get_or_create(&set).set(gauge_value(among as u64));
     }
+
     for peer in status.peers.iter().filter(|peer| peer.gone.is_none()) {
         let set = labels(&[("peer", &peer.id.to_string())]);
         if let Some(age) = peer.staleness {
@@ -256,7 +275,8 @@ pub(super) fn peers(registry: &mut Registry, status: &Status) {
             skew.get_or_create(&set).set(ms as f64 / 1_000.0);
         }
     }
-    for block in status.blocked.iter().filter(|it| !it.why.starts_with(Blocked::NO_USAGE_SHARE)) {
+
+    for block in status.blocked.iter().filter(|block| !block.why.starts_with(Blocked::NO_USAGE_SHARE)) {
         blocked.get_or_create(&labels(&[("replica", &block.who)])).set(1);
     }
 }
@@ -266,6 +286,7 @@ pub(super) fn silent_peers(registry: &mut Registry, status: &Status, silent: &[S
     let help =
         "Requests that a caller's limit, a budget or a limit on slots rejected because this peer did not respond";
     let refused = counters(registry, "silent_peer_refused", help);
+
     let members = status.peers.iter().filter(|peer| peer.gone.is_none()).map(|peer| (peer.id, &*peer.node, 0));
     for (id, name, count) in members.chain(silent.iter().map(|peer| (peer.id, &*peer.node, peer.rejected))) {
         refused.get_or_create(&labels(&[("peer", &id.to_string()), ("peer_name", name)])).inc_by(count);
@@ -281,7 +302,7 @@ pub(super) fn budget_share(registry: &mut Registry, status: &Status) {
         blocked.get_or_create(&labels(&[("peer_name", &peer.node)])).set(0);
     }
 
-    for block in status.blocked.iter().filter(|it| it.why.starts_with(Blocked::NO_USAGE_SHARE)) {
+    for block in status.blocked.iter().filter(|block| block.why.starts_with(Blocked::NO_USAGE_SHARE)) {
         let name = match members.clone().find(|peer| !peer.reachable && peer.addr.to_string() == block.who) {
             Some(peer) => peer.node.as_str(),
             None if block.who == status.replica.to_string() => "(unknown)",

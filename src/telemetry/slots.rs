@@ -76,6 +76,7 @@ pub(super) fn register(registry: &mut Registry, slots: &[SlotStatus], refused: &
     if slots.is_empty() {
         return;
     }
+
     let limit = gauges(registry, "in_flight_limit", "Requests that all pods together may have in flight");
     let in_flight = gauges(registry, "in_flight", "Requests that hold one of a deployment's slots on this pod");
     let waiting = gauges(registry, "in_flight_waiting", "Requests that are queued for a slot on this pod");
@@ -84,6 +85,7 @@ pub(super) fn register(registry: &mut Registry, slots: &[SlotStatus], refused: &
     let callers = gauges(registry, "caller_in_flight", "Requests that hold a caller's slot on this pod");
     let help = "Requests that this pod rejected because their caller had no free slot";
     let callers_refused = counters(registry, "caller_in_flight_refused", help);
+
     for status in slots {
         let name = &*status.name;
         if status.is_per_caller {

@@ -397,13 +397,14 @@ impl PodStatus {
     /// Adds the limits on requests in flight.
     pub fn add_slots(&mut self, slots: &[SlotStatus]) {
         let (callers, deployments): (Vec<_>, Vec<_>) = slots.iter().partition(|status| status.is_per_caller);
-        let callers = callers.into_iter().map(|it| CallerSlotUsage {
-            each: it.name.to_string(),
+        let callers = callers.into_iter().map(|status| CallerSlotUsage {
+            each: status.name.to_string(),
             observed: false,
-            usage: it.into(),
+            usage: status.into(),
         });
         self.caller_slots = callers.collect();
-        let deployments: BTreeMap<_, _> = deployments.into_iter().map(|it| (&*it.name, it)).collect();
+
+        let deployments: BTreeMap<_, _> = deployments.into_iter().map(|status| (&*status.name, status)).collect();
         for limit in &mut self.limits {
             let Some(status) = deployments.get(limit.limit_id.as_str()).copied() else { continue };
             limit.slots = Some(status.into());
@@ -510,6 +511,7 @@ impl From<&LimitStatus> for Limit {
             to: switch.to.to_string(),
             at_unix_ms: switch.at.unix_ms(),
         });
+
         Self {
             limit_id: limit.name.clone(),
             mode: limit.mode.into(),
