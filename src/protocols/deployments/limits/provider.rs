@@ -164,9 +164,11 @@ pub(crate) struct ProviderEstimates(BTreeMap<Unit, Estimate>);
 #[derive(Clone, Copy, Debug)]
 struct Estimate {
     current: Learned,
-    /// How much of the upstream's limit clients outside this fleet were last estimated to use before the minute of
-    /// `current`. New estimates in that minute are blended with it.
+    /// How much of the upstream's limit clients outside this fleet were last estimated to use before `minute`. New
+    /// estimates in that minute are blended with it.
     others_before: u64,
+    /// The number of the current minute.
+    minute: u64,
     /// Whether this estimate of the provider's limit comes from a response to this replica's own request, rather than
     /// from a peer.
     own: bool,
@@ -192,7 +194,7 @@ impl Estimate {
 
     /// Returns the estimated usage by clients outside this fleet before the minute that contains `at`.
     fn others_before(&self, at: Timestamp) -> u64 {
-        if minute_of(self.current.at) == minute_of(at) { self.others_before } else { self.faded(true, at).others }
+        if self.minute == minute_of(at) { self.others_before } else { self.faded(true, at).others }
     }
 }
 
@@ -292,7 +294,10 @@ impl ProviderEstimates {
 
         let others_before = known.map_or(learned.others, |known| known.others_before(learned.at));
         let has_headers = known.and_then(|known| known.has_headers);
-        self.0.insert(unit, Estimate { current: learned, others_before, own, has_headers });
+        self.0.insert(
+            unit,
+            Estimate { current: learned, others_before, minute: minute_of(learned.at), own, has_headers },
+        );
     }
 
     /// Returns each unit's estimate of the upstream's limit, unless it has expired. The flag is true if the estimate
