@@ -34,6 +34,8 @@ impl SlotWait {
     ) -> Result<Slot, SlotDenied> {
         let left = slots.wait().saturating_sub(self.since.map_or(Duration::ZERO, |since| since.elapsed()));
         let kept = self.place.take().filter(|place| slots.is_unchanged_for(place));
+        // Without a configured `wait`, a request may still wait for the fleet to recover from a silent peer.
+        // `.wait(Duration::ZERO)` would turn that off.
         let new =
             || if slots.wait().is_zero() && waits_for_peers { slots.acquire() } else { slots.acquire().wait(left) };
         let place = self.place.insert(kept.unwrap_or_else(|| Box::new(new())));
@@ -44,6 +46,8 @@ impl SlotWait {
                 let since = *self.since.get_or_insert_with(Instant::now);
                 self.arrived.get_or_insert(since);
             }
+
+            // A wait of up to `STEP_WAIT` may be only a round trip to peers, so it counts only if there is a queue.
             if let Some(since) = self.since
                 && !self.queued_for.contains(kind)
                 && (since.elapsed() > STEP_WAIT || slots.has_queue())

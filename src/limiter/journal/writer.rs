@@ -267,6 +267,7 @@ impl Writer {
         }
     }
 
+    /// Appends a batch to the log, and during a rewrite to its replacement too.
     fn append(&self, Batch { records, share, time }: Batch) {
         let encoded = Encoded::new(&records);
         let mut files = lock(&self.files);
@@ -275,6 +276,7 @@ impl Writer {
             Err(error) => self.fail(&error),
         }
 
+        // `usage.seal` holds the share that a restarted pod may resume. After a failed append, `seal` removes it.
         files.share = share;
         self.seal(Role::Append, &mut files, time);
         self.append_to_next(Role::Append, &mut files, &encoded);

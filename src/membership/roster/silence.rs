@@ -34,7 +34,8 @@ impl Roster {
         self.silence.last_tick = now;
     }
 
-    /// Returns this tick's messages about silent members.
+    /// Returns this tick's messages about silent members. A replica that is late to join also promises to take no share
+    /// of a window before `min_first`, so that its peers need not count it until then.
     pub(crate) fn silence_messages(&mut self, now: Timestamp) -> Vec<(Target, SilenceMessage)> {
         let mut messages: Vec<_> =
             self.reclaim_notices(now).chain(self.query()).chain(self.unlisted_notice()).collect();
@@ -45,6 +46,7 @@ impl Roster {
         let is_late = is_waiting && now.since(self.started) >= MAX_LEAD;
         // One that has only just found another site is about to join, and its promise could reach that site too late.
         let is_familiar = |entry: &Entry| self.sites.all.is_empty() || now.since(entry.awaited_since) >= MAX_LEAD;
+        // A peer that has taken no share counts us from time zero, so a late `ack` rules out a cold start.
         if is_late && self.members.values().any(|entry| entry.ack > Some(self.started) && is_familiar(entry)) {
             self.min_first = self.min_first.max(unopened_floor(now));
             messages.push((Target::Everyone, SilenceMessage::Waiting(self.min_first)));
