@@ -69,7 +69,8 @@ impl Precedence {
             return Ok(overtaking);
         }
 
-        for (standing, _, in_flight) in caller.unspent() {
+        for unspent in caller.unspent() {
+            let standing = unspent.standing;
             let unit = standing.quota.unit();
             let mut left = standing.remaining().saturating_sub(standing.margin_unreachable);
             for Waiter { need, followers, overtaken } in
@@ -82,7 +83,7 @@ impl Precedence {
 
                 // `left` can be stale, so a request of a similar size could get what seems too little for the older one.
                 let is_similar = needed / 2 <= claim.amount(unit);
-                if is_similar || needed <= left.saturating_add(overtaken.load(Relaxed).min(in_flight)) {
+                if is_similar || needed <= left.saturating_add(overtaken.load(Relaxed).min(unspent.in_flight)) {
                     left = left.saturating_sub(needed);
                     // The requests behind it come first too, as far as they fit.
                     left -= (left / need.amount.max(1)).min(*followers) * need.amount;

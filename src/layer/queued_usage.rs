@@ -39,15 +39,14 @@ impl QueuedUsage {
         let mut added = QueuedAmounts { usage: Arc::clone(self), amounts: Vec::new() };
         let arrived = caller.now().minus(waited);
 
-        for (standing, unspent, _) in
-            caller.unspent().filter(|(standing, ..)| is_new || standing.window_start <= arrived)
-        {
+        for unspent in caller.unspent().filter(|unspent| is_new || unspent.standing.window_start <= arrived) {
+            let standing = unspent.standing;
             let key = (caller.id(), standing.quota, standing.window_start);
             let amount = usage.amount(standing.quota.unit()).min(standing.limit).max(1);
 
             let mut table = self.lock();
             let queued = table.entry(key).or_default();
-            if is_new && *queued > 0 && queued.saturating_add(amount) > unspent {
+            if is_new && *queued > 0 && queued.saturating_add(amount) > unspent.amount {
                 return Err(caller.exhausted(standing, standing.resets_in.min(MAX_OBEYED_DELAY)));
             }
 

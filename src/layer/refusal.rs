@@ -200,13 +200,14 @@ pub fn unsupported_encoding(encoding: &[u8]) -> Refusal {
 
 /// Returns the 429 for a request that a deployment's limit rejected.
 pub fn denied(denied: &Denied, model: &str, deployment: &str, claim: Claim) -> Refusal {
-    denied_in_flight(denied, (model, deployment), claim, Claim::NOTHING)
+    denied_in_flight(denied, model, deployment, claim, Claim::NOTHING)
 }
 
 /// Like [`denied`], where the deployment's requests in flight on this pod may still refund up to `refundable`.
 pub(crate) fn denied_in_flight(
     denied: &Denied,
-    (model, deployment): (&str, &str),
+    model: &str,
+    deployment: &str,
     claim: Claim,
     refundable: Claim,
 ) -> Refusal {

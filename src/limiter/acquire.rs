@@ -10,6 +10,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use super::handle::{Decided, ResumedWait, Waiter};
 use super::permit::Permit;
 use super::shared::{Handle, unlock_and_wake};
 use crate::ledger::{
@@ -28,7 +29,7 @@ pub struct Acquire<'a> {
     state: Waiting,
     requested_at: Timestamp,
     /// How long the request has waited before, and how long it may wait in total, if that is not up to the policy.
-    resumed: Option<[Duration; 2]>,
+    resumed: Option<ResumedWait>,
     wait_in_burst: Option<(Duration, &'a EstimateFn<'a>)>,
 }
 
@@ -76,7 +77,7 @@ impl<'a> Acquire<'a> {
     /// Continues a request that has `waited` for part of its `wait`, ahead of those that arrived after it.
     #[cfg(feature = "tower")]
     pub(crate) fn after(mut self, waited: Duration, wait: Duration) -> Self {
-        self.resumed = Some([waited, wait]);
+        self.resumed = Some(ResumedWait { waited, wait });
         self
     }
 
@@ -147,8 +148,8 @@ impl<'a> Future for Acquire<'a> {
                 let policy = this.wait_in_burst.map_or(this.policy, |(wait, estimate)| {
                     WaitPolicy::Burst(BurstWait { wait, estimate: estimate(), is_last: this.policy.is_last() })
                 });
-                let (handle, requested_at, admission) =
-                    handle.admit(this.claim, Some((cx.waker(), this.resumed)), policy);
+                let waiter = Waiter { waker: cx.waker(), resumed: this.resumed };
+                let Decided { handle, at: requested_at, admission } = handle.admit(this.claim, Some(waiter), policy);
                 this.handle = handle;
 
                 // NotAsked => Parked

@@ -20,6 +20,31 @@ use crate::ledger::{
 };
 use crate::wallet::Counter;
 
+/// A request that may be queued.
+#[derive(Clone, Copy)]
+pub(super) struct Waiter<'a> {
+    pub(super) waker: &'a Waker,
+    pub(super) resumed: Option<ResumedWait>,
+}
+
+/// A wait that began before the request came to this queue.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ResumedWait {
+    /// The wait so far.
+    pub(super) waited: Duration,
+    /// The maximum wait.
+    pub(super) wait: Duration,
+}
+
+/// The result of the slow path.
+pub(super) struct Decided<'a> {
+    /// The deployment's latest handle.
+    pub(super) handle: &'a Handle,
+    /// The time of the decision.
+    pub(super) at: Timestamp,
+    pub(super) admission: Admission,
+}
+
 impl Handle {
     /// Reserves `claim` if this replica holds enough quota for it. Never waits.
     ///
@@ -322,7 +347,7 @@ impl Handle {
         }
 
         let policy = if tentative { WaitPolicy::Tentative } else { WaitPolicy::Only { is_counted: true } };
-        let (handle, _, admission) = self.admit(claim, None, policy);
+        let Decided { handle, admission, .. } = self.admit(claim, None, policy);
         match admission {
             Admission::Admitted(at, charged) => Ok(handle.permit_charged(claim, at, charged)),
             Admission::Denied(denied) => Err(denied),
@@ -349,27 +374,21 @@ impl Handle {
         Permit { handle: Cow::Owned(handle), claim, at, waited_ms: 0, state: Charge::Reserved, is_counted: false }
     }
 
-    /// The slow path, which decides under the ledger lock. Returns the latest handle, the time and the decision. The
-    /// request may be queued only if `waiter` is given: its waker, and any wait so far with the maximum.
-    pub(super) fn admit(
-        &self,
-        claim: Claim,
-        waiter: Option<(&Waker, Option<[Duration; 2]>)>,
-        policy: WaitPolicy,
-    ) -> (&Self, Timestamp, Admission) {
+    /// The slow path, which decides under the ledger lock. The request may be queued only if `waiter` is given.
+    pub(super) fn admit(&self, claim: Claim, waiter: Option<Waiter<'_>>, policy: WaitPolicy) -> Decided<'_> {
         let mut core = self.deployment.inner.lock();
         // Reconfiguration takes the same lock, so this handle stays the latest one.
         let handle = self.current();
         let deployment = &handle.deployment;
         let now = deployment.inner.clock.now();
 
-        let [waited, wait] = match waiter {
-            Some((_, Some(resumed))) => resumed,
-            Some((_, None)) => [Duration::ZERO, deployment.policy.wait],
-            None => [Duration::ZERO; 2],
-        };
+        let resumed = waiter.and_then(|waiter| waiter.resumed);
+        let ResumedWait { waited, wait } = resumed.unwrap_or_else(|| ResumedWait {
+            waited: Duration::ZERO,
+            wait: if waiter.is_some() { deployment.policy.wait } else { Duration::ZERO },
+        });
         // Only the layer states a wait so far. For other callers, `wait_in_burst` keeps the claim outside a burst.
-        let is_always_revised = matches!((waiter, policy), (Some((_, Some(_))), WaitPolicy::Burst(_)));
+        let is_always_revised = resumed.is_some() && matches!(policy, WaitPolicy::Burst(_));
         let class = deployment.class;
         let edge = deployment.edge;
         let is_transfer_only = waiter.is_some() && wait.is_zero();
@@ -377,14 +396,14 @@ impl Handle {
             AdmissionRequest { claim, class, edge, wait, waited, policy, is_always_revised, is_transfer_only };
 
         let admission = core.ledger.admit(deployment.limit, request, now);
-        if let (Admission::Queued(ticket), Some((waker, _))) = (&admission, waiter) {
+        if let (Admission::Queued(ticket), Some(Waiter { waker, .. })) = (&admission, waiter) {
             core.waiters.park(*ticket, waker);
             core.parked = true;
         }
 
         unlock_and_wake(core);
 
-        (handle, now, admission)
+        Decided { handle, at: now, admission }
     }
 
     /// Replaces the reservation made at `at` with the actual usage.

@@ -29,10 +29,16 @@ const NEW_NAME: &str = "quotum.state.new";
 #[derive(Debug)]
 pub(super) struct StateFile(File);
 
+/// A state file that was just opened, with the state that it held and the current boot id.
+pub(super) struct Opened {
+    pub(super) file: StateFile,
+    pub(super) saved: Option<Saved>,
+    pub(super) boot: Boot,
+}
+
 impl StateFile {
-    /// Opens the state file in `folder`, creating the directory if needed. Also returns the saved state and the boot
-    /// id.
-    pub(super) fn open(folder: &Path, now: Timestamp) -> Result<(Self, Option<Saved>, Boot), BuildError> {
+    /// Opens the state file in `folder`, creating the directory if needed.
+    pub(super) fn open(folder: &Path, now: Timestamp) -> Result<Opened, BuildError> {
         let unusable = |why: String| BuildError::State { folder: folder.display().to_string(), why };
         let io_error = |error: std::io::Error| unusable(error.to_string());
 
@@ -51,7 +57,7 @@ impl StateFile {
             let is_ignored = is_new || Saved::is_readable(&bytes) || predates_boot(&file);
             (!is_ignored).then(|| Saved::unreadable(now))
         });
-        Ok((Self(file), saved, boot))
+        Ok(Opened { file: Self(file), saved, boot })
     }
 
     /// Returns a second handle, which keeps `folder` locked even if this one is dropped after a failed write.

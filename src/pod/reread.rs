@@ -122,7 +122,7 @@ impl Files {
         }
     }
 
-    /// Runs [`Files::look`] on tokio's blocking thread pool.
+    /// Runs [`Files::reload_blocking`] on tokio's blocking thread pool.
     pub async fn reload(self: &Arc<Self>) {
         let files = self.clone();
         let _ = tokio::task::spawn_blocking(move || files.reload_blocking()).await;

@@ -176,7 +176,7 @@ pub fn admin_credentials_file(env: Environment<'_>) -> Result<Option<PathBuf>, E
 
 /// Returns how long a pod keeps serving after its shutdown has begun.
 pub(super) fn linger(env: Environment<'_>) -> Result<Duration, EnvError> {
-    read(env, "QUOTUM_LINGER", |text| duration_within(text, (Duration::ZERO, DAY / 24))).map(Option::unwrap_or_default)
+    read(env, "QUOTUM_LINGER", |text| duration_within(text, Duration::ZERO, DAY / 24)).map(Option::unwrap_or_default)
 }
 
 /// Returns whether LiteLLM's own `max_parallel_requests` applies to the whole fleet.
@@ -199,15 +199,15 @@ fn read<T, E: fmt::Display>(
 }
 
 pub(crate) fn gossip_interval(text: &str) -> Result<Duration, String> {
-    duration_within(text, (Duration::from_millis(10), Duration::from_secs(10)))
+    duration_within(text, Duration::from_millis(10), Duration::from_secs(10))
 }
 
 pub(crate) fn absent_for(text: &str) -> Result<Duration, String> {
-    duration_within(text, (Duration::from_secs(60), DAY))
+    duration_within(text, Duration::from_secs(60), DAY)
 }
 
 pub(crate) fn patience(text: &str) -> Result<Duration, String> {
-    duration_within(text, (Duration::ZERO, DAY))
+    duration_within(text, Duration::ZERO, DAY)
 }
 
 pub(crate) fn parse_preset(text: &str) -> Result<Preset, String> {
@@ -226,7 +226,7 @@ pub(crate) fn first_window(text: &str) -> Result<FirstWindow, String> {
     choice(text, &FIRST_WINDOW)
 }
 
-pub(crate) fn duration_within(text: &str, (least, most): (Duration, Duration)) -> Result<Duration, String> {
+pub(crate) fn duration_within(text: &str, least: Duration, most: Duration) -> Result<Duration, String> {
     let value = duration(text)?;
     if value < least || value > most {
         return Err(format!("`{text}` is out of range. It must lie between {least:?} and {most:?}"));

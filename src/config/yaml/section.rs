@@ -52,7 +52,8 @@ impl Section<'_, '_> {
         text: Text,
         range: (Duration, Duration),
     ) -> Option<Duration> {
-        self.get(name, text, |text| crate::pod::settings::duration_within(text, range))
+        let (least, most) = range;
+        self.get(name, text, |text| crate::pod::settings::duration_within(text, least, most))
     }
 
     pub(in crate::config) fn integer<T: TryFrom<i64>>(

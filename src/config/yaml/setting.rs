@@ -169,7 +169,8 @@ impl Check<'_> {
         setting: Option<Setting>,
         range: (Duration, Duration),
     ) -> Option<Duration> {
-        self.parsed(setting, |text| settings::duration_within(text, range))
+        let (least, most) = range;
+        self.parsed(setting, |text| settings::duration_within(text, least, most))
     }
 
     /// Validates a weight or an order: an integer from `min` to 1,000,000.

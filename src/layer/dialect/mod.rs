@@ -49,6 +49,7 @@ pub use usage::{Report, Tally, Usage};
 
 pub(super) use self::image::{ImageTokens, Images};
 pub(super) use self::pdf::Pdfs;
+pub(super) use self::usage::CacheUse;
 use super::refusal;
 pub use super::refusal::Family;
 use super::tokenizer::Tokenizer;

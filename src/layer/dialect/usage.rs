@@ -27,6 +27,13 @@ pub struct Usage {
     pub total: u64,
 }
 
+/// The prompt tokens that were read from the cache, and those that were written to it.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::layer) struct CacheUse {
+    pub(in crate::layer) read: u64,
+    pub(in crate::layer) written: u64,
+}
+
 /// The usage numbers reported so far. A stream reports them across several events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tally {
@@ -85,9 +92,9 @@ impl Tally {
     }
 
     /// Returns the prompt tokens that were read from the cache, and those that were written to it.
-    pub(in crate::layer) fn cache_use(self) -> (u64, u64) {
+    pub(in crate::layer) fn cache_use(self) -> CacheUse {
         let read = self.cache_read.or(self.cached).unwrap_or(0) + self.compaction.unwrap_or_default().cached;
-        (read, self.cache_written.unwrap_or(0))
+        CacheUse { read, written: self.cache_written.unwrap_or(0) }
     }
 
     /// Returns the usage if enough numbers are known. A missing prompt or output count is derived from the total. If
@@ -105,8 +112,7 @@ impl Tally {
 
         // Some providers count reasoning only in the total.
         let completion = completion.max(self.total.unwrap_or(0).saturating_sub(prompt));
-        let (cached, _) = self.cache_use();
-        let cached = cached.min(prompt);
+        let cached = self.cache_use().read.min(prompt);
         Some(Usage { prompt, cached, completion, total: prompt + completion })
     }
 }

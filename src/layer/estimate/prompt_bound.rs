@@ -124,11 +124,11 @@ impl Prompts {
         wanted: impl IntoIterator<Item = Tokenizer>,
         turns: impl Fn() -> Option<OffloadPermits>,
     ) -> Self {
-        Self::uncounted(&**dialect, (call, prompt)).counted(dialect, (call, bulk), wanted, turns).await
+        Self::uncounted(&**dialect, call, prompt).counted(dialect, call, bulk, wanted, turns).await
     }
 
     /// Returns the bounds that need no tokenizer.
-    pub(crate) fn uncounted(dialect: &dyn Dialect, (call, prompt): (&Call, Prompt)) -> Self {
+    pub(crate) fn uncounted(dialect: &dyn Dialect, call: &Call, prompt: Prompt) -> Self {
         if dialect.only_counts() {
             return Self { only_counted: true, ..Self::new(call) };
         }
@@ -152,7 +152,8 @@ impl Prompts {
     pub(crate) async fn counted(
         mut self,
         dialect: &Arc<dyn Dialect>,
-        (call, bulk): (&Call, &Bulk),
+        call: &Call,
+        bulk: &Bulk,
         wanted: impl IntoIterator<Item = Tokenizer>,
         turns: impl Fn() -> Option<OffloadPermits>,
     ) -> Self {

@@ -14,7 +14,7 @@ use super::reported::Reported;
 use crate::Usd;
 use crate::layer::dialect::other_models::other_models;
 use crate::layer::dialect::prompt_size::{FIRST_DENSITIES, Kind};
-use crate::layer::dialect::{Bulk, Call, Other, Report, Usage};
+use crate::layer::dialect::{Bulk, CacheUse, Call, Other, Report, Usage};
 use crate::layer::estimate::demand::Demand;
 use crate::layer::estimate::meter::Meter;
 use crate::layer::estimate::prompt_bound::Prompts;
@@ -207,8 +207,8 @@ impl Quote {
     }
 
     /// Returns the prompt tokens that were priced as read from the cache, and as written to it.
-    pub(in crate::layer) fn cache_use(&self) -> (u64, u64) {
-        (self.reported.details.cached, self.reported.details.written)
+    pub(in crate::layer) fn cache_use(&self) -> CacheUse {
+        CacheUse { read: self.reported.details.cached, written: self.reported.details.written }
     }
 
     /// Returns the cost of the reported usage.

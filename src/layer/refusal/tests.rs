@@ -76,7 +76,7 @@ fn rejection_with_quota_remaining_is_explained() {
 fn in_flight_reservations_are_mentioned_if_refunds_can_help() {
     let standing = standing([3_000, 0, 0, 0]);
     let rejection = Denied::Exhausted { retry_after: standing.resets_in, standing };
-    let text = |held| denied_in_flight(&rejection, ("m", "d"), Claim::tokens(100), Claim::tokens(held)).message;
+    let text = |held| denied_in_flight(&rejection, "m", "d", Claim::tokens(100), Claim::tokens(held)).message;
     assert!(text(99).ends_with("Requested 100. Please try again in 40m0s."), "{}", text(99));
     assert!(text(100).ends_with("in flight, whose unused part is refunded. Please try again in 1m0s."));
 }

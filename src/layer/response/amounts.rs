@@ -144,8 +144,7 @@ pub(super) fn amounts(reserved: &Reservation<'_>, seen: &Observation, ending: En
         Assumed(claim) if seen.tally.prompt() == Some(claim.amount(Unit::InputTokens)) => {
             let completion = claim.amount(Unit::OutputTokens);
             let total = claim.amount(Unit::Tokens);
-            let (cached, _) = seen.tally.cache_use();
-            let cached = cached.min(prompt).min(total);
+            let cached = seen.tally.cache_use().read.min(prompt).min(total);
             (None, reserved.metering.discounted(Usage { prompt, cached, completion, total }))
         }
         Assumed(claim) => (None, claim),
@@ -286,7 +285,7 @@ impl Reservation<'_> {
     /// Returns the reported prompt, without the cached tokens that do not count.
     fn discounted_prompt(&self, seen: &Observation) -> Option<u64> {
         let prompt = seen.tally.prompt()?;
-        let (cached, _) = seen.tally.cache_use();
+        let cached = seen.tally.cache_use().read;
         Some(prompt - self.metering.cache_discount(cached.min(prompt)))
     }
 
@@ -333,10 +332,10 @@ impl Reservation<'_> {
         };
 
         // A price is computed from more fields of the usage than the limits need.
-        let (read, written) = seen.tally.cache_use();
-        let (priced_read, priced_written) = self.quote.map_or((0, 0), Quote::cache_use);
-        let cached_input = read.max(priced_read).min(input);
-        let cache_write = written.max(priced_written).min(input - cached_input);
+        let reported = seen.tally.cache_use();
+        let priced = self.quote.map(Quote::cache_use).unwrap_or_default();
+        let cached_input = reported.read.max(priced.read).min(input);
+        let cache_write = reported.written.max(priced.written).min(input - cached_input);
         TokenCounts { input, cached_input, cache_write, output }
     }
 }

@@ -122,7 +122,7 @@ impl Background {
             (Outcome::Reported, Some(usage), _) => {
                 let Usage { prompt: input, cached: cached_input, completion: output, .. } = usage;
                 let cache_write =
-                    quote.map(Quote::cache_use).map_or(0, |(_, written)| written.min(input - cached_input));
+                    quote.map(Quote::cache_use).map_or(0, |cache| cache.written.min(input - cached_input));
                 caller = with_min_tokens(self.metering.discounted(usage), self.caller.min);
                 (
                     quote.map_or(bound, |quote| quote.cost_of(usage)),

@@ -86,10 +86,10 @@ impl<'a> CallerRejection<'a> {
 
         let alone = self.demand.alone(Capacity::of(caller.quotas())).amount(standing.quota.unit());
         let needed = if self.demand.is_strict { alone } else { alone.min(last_part(standing)) };
-        caller.unspent().any(|(other, unspent, in_flight)| {
-            other.quota == standing.quota
-                && unspent.saturating_sub(self.debt) >= needed.max(1)
-                && (in_flight > 0 || self.is_behind_own)
+        caller.unspent().any(|unspent| {
+            unspent.standing.quota == standing.quota
+                && unspent.amount.saturating_sub(self.debt) >= needed.max(1)
+                && (unspent.in_flight > 0 || self.is_behind_own)
         })
     }
 
@@ -154,7 +154,7 @@ impl Payer {
         let share = standing.limit.div_ceil(caller.pods());
         // Any pod can fetch what the requests in flight leave of this window.
         let unspent =
-            caller.unspent().find(|(other, ..)| other.quota == standing.quota).map_or(0, |(_, unspent, _)| unspent);
+            caller.unspent().find(|other| other.standing.quota == standing.quota).map_or(0, |unspent| unspent.amount);
         let room = Room { usage: estimate.amount(standing.quota.unit()), now: unspent.max(share), per_slice: share };
         self.estimates.backlogs.spread(caller.id(), &mut rejected.denied.denied, room, caller.now());
 

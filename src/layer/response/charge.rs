@@ -281,7 +281,7 @@ impl Settle for Charge {
             && open.awaits_prompt
         {
             open.awaits_prompt = false;
-            let (cached, _) = self.seen.tally.cache_use();
+            let cached = self.seen.tally.cache_use().read;
             open.settle_prompt(prompt, cached.min(prompt));
         }
     }
@@ -424,7 +424,7 @@ impl Open {
 
         // An estimated prompt may be smaller than the reported one, whose uncached part must still be charged.
         let unpaid = seen.tally.prompt().unwrap_or(0).saturating_sub(tokens.input);
-        let (cached, _) = seen.tally.cache_use();
+        let cached = seen.tally.cache_use().read;
         let deployment = self.meter.after_cache_refund(deployment, cached.saturating_sub(unpaid));
         if let Some(permit) = self.permit {
             permit.settle_claim(deployment);

@@ -45,7 +45,7 @@ impl Caller {
             // Every pod has the usage of a long window.
             let Some(table) = limited.table() else { continue };
             self.of.inner.with_shard(table, self.id, |part, fleet, now| {
-                part.accounts.refresh((self.id, limited.amount), fleet, now);
+                part.accounts.refresh(self.id, limited.amount, fleet, now);
             });
         }
     }
@@ -175,9 +175,9 @@ impl InFlight {
             match &limited.accounts {
                 Accounts::Short(table) => self.of.inner.with_shard(table, self.caller, |shard, fleet, _| {
                     if has_started {
-                        shard.accounts.begin_request((self.caller, start), amount, fleet);
+                        shard.accounts.begin_request(self.caller, start, amount, fleet);
                     } else {
-                        shard.accounts.end_request((self.caller, start), amount, fleet);
+                        shard.accounts.end_request(self.caller, start, amount, fleet);
                     }
                 }),
                 Accounts::Long(_) if amount == 0 => {}

@@ -72,7 +72,7 @@ impl Drop for Decision<'_> {
         let Some(ticket) = self.ticket else { return };
         self.inner.with_core(|core, now| match (core.usage_waiters.remove(&ticket), self.request) {
             (Some(Ok(())), Some(Request { key, limit, cost, .. })) => {
-                core.ledger.usage_mut().settle(key, limit, (cost, 0), now);
+                core.ledger.usage_mut().settle(key, limit, cost, 0, now);
             }
             (_, Some(request)) => core.ledger.usage_mut().cancel(request.key, ticket),
             (_, None) => {}

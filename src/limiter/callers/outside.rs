@@ -22,12 +22,11 @@ impl Caller {
     /// request both ways.
     pub fn charge(&self, claim: Claim) {
         for limited in &self.of.limits {
-            let caller = (self.id, limited.amount);
             let amount = claim.amount(limited.quota.unit());
 
             match &limited.accounts {
                 Accounts::Short(table) => self.of.inner.with_shard(table, self.id, |part, fleet, now| {
-                    part.accounts.charge(caller, amount, fleet, now);
+                    part.accounts.charge(self.id, limited.amount, amount, fleet, now);
                 }),
                 Accounts::Long(_) if amount == 0 => {}
                 Accounts::Long(quota) => self.of.inner.with_core(|core, now| {
@@ -42,12 +41,11 @@ impl Caller {
     /// charged in that window.
     pub fn give_back(&self, claim: Claim) {
         for limited in &self.of.limits {
-            let caller = (self.id, limited.amount);
             let amount = claim.amount(limited.quota.unit());
 
             match &limited.accounts {
                 Accounts::Short(table) => self.of.inner.with_shard(table, self.id, |part, fleet, now| {
-                    part.accounts.give_back(caller, amount, fleet, now);
+                    part.accounts.give_back(self.id, limited.amount, amount, fleet, now);
                 }),
                 Accounts::Long(_) if amount == 0 => {}
                 Accounts::Long(quota) => self.of.inner.with_core(|core, now| {

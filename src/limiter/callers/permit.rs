@@ -145,7 +145,7 @@ pub(super) fn give_back(of: &CallerLimit, caller: CallerId, index: usize, start:
             of.inner.with_shard(table, caller, |part, fleet, now| part.accounts.settle(charge, fleet, now));
         }
         Accounts::Long(quota) => of.inner.with_core(|core, now| {
-            core.ledger.usage_mut().settle(long::account(quota, caller, start), *amount, (reserved, used), now);
+            core.ledger.usage_mut().settle(long::account(quota, caller, start), *amount, reserved, used, now);
         }),
     }
 }

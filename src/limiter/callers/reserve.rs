@@ -27,6 +27,16 @@ const WAIT: Duration = Duration::from_millis(250);
 /// The retry delay when the remaining quota is held by an unresponsive replica, is in transit, or may be refunded.
 const RETRY: Duration = Duration::from_secs(1);
 
+/// The part of one of a caller's quotas that is not yet spent for good.
+#[cfg(feature = "tower")]
+pub(crate) struct Unspent {
+    pub(crate) standing: Standing,
+    /// What is left of the quota after settled usage.
+    pub(crate) amount: u64,
+    /// What requests in flight hold.
+    pub(crate) in_flight: u64,
+}
+
 impl Caller {
     /// Reserves in all of the caller's quotas without waiting. If this replica holds too little, the call fails and
     /// requests more from a peer, so a retry may succeed.
@@ -298,7 +308,7 @@ impl Caller {
             return Admission::Admitted(start);
         }
 
-        let taken = table.shard(self.id).accounts.take((self.id, limited.amount), amount, limited.wallet.as_ref(), now);
+        let taken = table.shard(self.id).accounts.take(self.id, limited.amount, amount, limited.wallet.as_ref(), now);
         taken.map_or_else(|| self.admit(limited, table, amount, waker), Admission::Admitted)
     }
 
@@ -365,11 +375,11 @@ impl Caller {
 
     /// Returns the status of each quota, with what is left of it after settled usage, and what requests in flight hold.
     #[cfg(feature = "tower")]
-    pub(crate) fn unspent(&self) -> impl Iterator<Item = (Standing, u64, u64)> {
+    pub(crate) fn unspent(&self) -> impl Iterator<Item = Unspent> {
         self.of.limits.iter().map(|limited| {
             let (standing, usage) = self.standing(limited, false);
             let settled = usage.used.saturating_sub(usage.in_flight);
-            (standing, limited.amount.saturating_sub(settled), usage.in_flight)
+            Unspent { standing, amount: limited.amount.saturating_sub(settled), in_flight: usage.in_flight }
         })
     }
 

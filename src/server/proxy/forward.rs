@@ -97,7 +97,7 @@ impl Proxy {
     ) -> Result<Forwarded, Refusal> {
         let Routed { dialect, head, call, to, routes, version, .. } = routed;
         if let (Some(trace), Some(backend)) = (Trace::of(&head.parts), routes.all().next()) {
-            trace.set_call(&head.parts, (&***dialect, *call), &backend.configured);
+            trace.set_call(&head.parts, &***dialect, call, &backend.configured);
         }
 
         // Measure the request for the limits that apply to it.

@@ -41,8 +41,8 @@ use self::overrides::Overrides;
 use self::parse::Parsed;
 use self::path::{ApiPath, BASES};
 use self::rerouted::{Forwarded, Rerouted};
-use self::routed::Routed;
 use self::resource_ids::{ResourceLocations, StoredResource, is_uncharged};
+use self::routed::Routed;
 use self::unsupported::{method_not_allowed, other_api, unknown_model, unknown_url, unnamed_model};
 use super::auth::callers::{Authenticated, Callers};
 use super::auth::credentials::Credentials;
@@ -371,7 +371,7 @@ impl Proxy {
         access.check_url(dialect.path(), head.uri.query())?;
         self.callers.check_labels(caller, &head.headers)?;
         if let Some(caller) = caller {
-            caller.check_other_groups((head, dialect.path()), (&parsed.call, &parsed.bulk), &models)?;
+            caller.check_other_groups(head, dialect.path(), &parsed.call, &parsed.bulk, &models)?;
         }
         if is_uncharged(dialect.path()) {
             access.check_unrestricted()?;

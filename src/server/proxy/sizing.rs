@@ -35,7 +35,7 @@ impl Proxy {
     /// Sizes a prompt for all deployments of the model and its fallbacks.
     pub(super) async fn size(&self, routed: &Routed<'_>, payers: &Payers) -> (Prompts, Demand) {
         let Routed { dialect, head, call, prompt, to: Target { bulk, .. }, .. } = *routed;
-        let mut prompts = Prompts::uncounted(&**dialect, (call, *prompt)).reported_early(prompt.is_reported_early);
+        let mut prompts = Prompts::uncounted(&**dialect, call, *prompt).reported_early(prompt.is_reported_early);
         prompts = prompts.within(routed.backends().map(|(model, backend)| backend.context_window(call, model)));
         if enables_long_context(routed) {
             prompts.extended_window = LONG_CONTEXT;
@@ -64,7 +64,7 @@ impl Proxy {
         };
         if tokenizers != [None; 2] && !payers.reject_any_count(&demand(&prompts), least_cost) {
             let turns = || self.body_reader.turns(head.tenant);
-            prompts = prompts.counted(dialect, (call, bulk), tokenizers.into_iter().flatten(), turns).await;
+            prompts = prompts.counted(dialect, call, bulk, tokenizers.into_iter().flatten(), turns).await;
         }
 
         (prompts, demand(&prompts))

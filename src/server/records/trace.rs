@@ -186,7 +186,8 @@ impl Trace {
     pub(in crate::server) fn set_call(
         &self,
         request: &Parts,
-        (dialect, call): (&dyn Dialect, &Call),
+        dialect: &dyn Dialect,
+        call: &Call,
         requested: &Arc<Deployment>,
     ) {
         let mut state = self.state();

@@ -30,7 +30,7 @@ where
                 return Some(refusal);
             }
             Rejection::Denied(_, claim, denied) => {
-                refusal::denied_in_flight(&denied, (model, id), claim, deployment.meter.refundable())
+                refusal::denied_in_flight(&denied, model, id, claim, deployment.meter.refundable())
             }
             Rejection::Budget(blocked) => {
                 match blocked.owner() {

@@ -90,7 +90,7 @@ impl Deployments {
         let state = &self.limits.keys[key];
         let window = state.window_at(now);
         let deadline = now.plus(self.useful_wait(key, request, now));
-        let (of_current, whole_windows, of_last) = state.slices.released_between(now, deadline);
+        let released = state.slices.released_between(now, deadline);
 
         // Peers serve the fleet's oldest request first, so the head of a queue can count on their quota too.
         let own_part = if is_first { 1.0 } else { self.own_part(fleet, key, now) };
@@ -100,10 +100,10 @@ impl Deployments {
 
         let last_window = state.window_at(deadline.minus(Duration::from_millis(1)));
         Supply {
-            of_current: part_of(at_peers + of_current, own_part).saturating_add_signed(here),
+            of_current: part_of(at_peers + released.of_current, own_part).saturating_add_signed(here),
             of_each: self.usable_by(key, state.slices.amount, state.window_after(now), &request.claim, deadline, now),
-            whole_windows,
-            of_last: self.usable_by(key, of_last, last_window, &request.claim, deadline, now),
+            whole_windows: released.whole_slices,
+            of_last: self.usable_by(key, released.of_last, last_window, &request.claim, deadline, now),
             own_part,
         }
     }

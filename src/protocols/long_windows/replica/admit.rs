@@ -90,7 +90,7 @@ impl LongWindowState {
     }
 
     /// Replaces a reservation with the actual usage.
-    pub(crate) fn settle(&mut self, key: AccountKey, limit: u64, (reserved, used): (u64, u64), now: Timestamp) {
+    pub(crate) fn settle(&mut self, key: AccountKey, limit: u64, reserved: u64, used: u64, now: Timestamp) {
         self.advance(now);
         if used >= reserved {
             return self.charge(key, limit, used - reserved, now);

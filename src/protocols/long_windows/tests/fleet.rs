@@ -181,7 +181,7 @@ impl Fleet {
                 Err(why) => {
                     let me = &mut self.pods[pod];
                     me.rejected.push(why);
-                    me.replica.settle(request.key, request.limit, (request.cost * u64::from(is_reserved), 0), self.now);
+                    me.replica.settle(request.key, request.limit, request.cost * u64::from(is_reserved), 0, self.now);
                 }
             }
         }
@@ -218,7 +218,7 @@ impl Fleet {
 
     pub(super) fn settle(&mut self, pod: usize, request: Request, used: u64) {
         *self.reserved.get_mut(&request.key).unwrap() -= request.cost - used;
-        self.pods[pod].replica.settle(request.key, request.limit, (request.cost, used), self.now);
+        self.pods[pod].replica.settle(request.key, request.limit, request.cost, used, self.now);
         self.drain(pod);
     }
 

@@ -266,7 +266,7 @@ fn settling_after_a_reset_does_not_make_the_usage_negative() {
     fleet.pods[1].replica.give_back(key, limit, 10, fleet.now);
     fleet.reserved.clear();
     fleet.run(30);
-    fleet.pods[0].replica.settle(key, limit, (10, 1), fleet.now);
+    fleet.pods[0].replica.settle(key, limit, 10, 1, fleet.now);
     fleet.run(2);
     assert_eq!(fleet.spend(&[0, 1], key, limit), limit);
 }

@@ -79,7 +79,7 @@ impl Accounts {
     }
 
     /// Sends the caller's primary a report or a query, if either side's view of the usage is stale.
-    pub(crate) fn refresh(&mut self, (caller, limit): (CallerId, u64), fleet: &Snapshot, now: Timestamp) {
+    pub(crate) fn refresh(&mut self, caller: CallerId, limit: u64, fleet: &Snapshot, now: Timestamp) {
         let now = self.advance(now);
         let name = self.current_key(caller, now);
         if self.accounts.get(name).is_some() || self.open(name, limit, fleet) {
@@ -96,7 +96,7 @@ impl Accounts {
     }
 
     /// Records that a request with this reservation has started.
-    pub(crate) fn begin_request(&mut self, (caller, start): (CallerId, Timestamp), amount: u64, fleet: &Snapshot) {
+    pub(crate) fn begin_request(&mut self, caller: CallerId, start: Timestamp, amount: u64, fleet: &Snapshot) {
         let name = AccountKey { start, caller };
         let Some(account) = self.accounts.get_mut(name) else { return };
         account.in_flight = account.in_flight.saturating_add(amount);
@@ -104,7 +104,7 @@ impl Accounts {
     }
 
     /// Records that the request has been settled.
-    pub(crate) fn end_request(&mut self, (caller, start): (CallerId, Timestamp), amount: u64, fleet: &Snapshot) {
+    pub(crate) fn end_request(&mut self, caller: CallerId, start: Timestamp, amount: u64, fleet: &Snapshot) {
         let name = AccountKey { start, caller };
         let Some(account) = self.accounts.get_mut(name) else { return };
         account.in_flight = account.in_flight.saturating_sub(amount);

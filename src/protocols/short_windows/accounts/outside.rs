@@ -37,7 +37,8 @@ impl Accounts {
     /// are too many callers to open an account.
     pub(crate) fn charge(
         &mut self,
-        (caller, limit): (CallerId, u64),
+        caller: CallerId,
+        limit: u64,
         amount: u64,
         fleet: &Snapshot,
         now: Timestamp,
@@ -54,13 +55,7 @@ impl Accounts {
 
     /// Refunds an amount in the current window. Any part that exceeds this replica's charges is forwarded, through the
     /// caller's primary, to replicas that may have been charged.
-    pub(crate) fn give_back(
-        &mut self,
-        (caller, limit): (CallerId, u64),
-        amount: u64,
-        fleet: &Snapshot,
-        now: Timestamp,
-    ) {
+    pub(crate) fn give_back(&mut self, caller: CallerId, limit: u64, amount: u64, fleet: &Snapshot, now: Timestamp) {
         let now = self.advance(now);
         let name = AccountKey { start: self.window_at(now).start(), caller };
         if self.open(name, limit, fleet) {

@@ -27,7 +27,7 @@ impl World {
         self.request(replica, 7, amount, WAIT);
         self.deliver_all();
         if self.held.len() > before {
-            self.on(replica, |accounts, fleet, now| accounts.refresh((CALLER, limit), fleet, now));
+            self.on(replica, |accounts, fleet, now| accounts.refresh(CALLER, limit, fleet, now));
             self.deliver_all();
         }
         self.figures_after(replica, self.held.len() == before)
@@ -133,10 +133,10 @@ fn reservations_in_flight_on_another_replica_are_known_until_they_are_settled() 
     let mut world = World::new(3, 100).reporting();
     let order = world.order(7);
     world.serve(order[2], 80);
-    let name = (CALLER, world.held[0].start);
-    world.on(order[2], |accounts, fleet, _| accounts.begin_request(name, 80, fleet));
+    let start = world.held[0].start;
+    world.on(order[2], |accounts, fleet, _| accounts.begin_request(CALLER, start, 80, fleet));
     assert_eq!(world.serve(order[0], 50), Usage { used: 80, left: 20, in_flight: 80 });
-    world.on(order[2], |accounts, fleet, _| accounts.end_request(name, 80, fleet));
+    world.on(order[2], |accounts, fleet, _| accounts.end_request(CALLER, start, 80, fleet));
     world.deliver_all();
     assert_eq!(world.figures(order[0]), Usage { used: 80, left: 20, in_flight: 0 });
 }
@@ -149,7 +149,7 @@ fn a_replica_without_recent_requests_gets_no_summaries() {
         world.serve(order[1], 1);
         world.wait(ms);
         world.request(order[0], 7, 100, WAIT);
-        world.on(order[0], |accounts, fleet, now| accounts.refresh((CALLER, 900), fleet, now));
+        world.on(order[0], |accounts, fleet, now| accounts.refresh(CALLER, 900, fleet, now));
         world.messages.len()
     });
     assert_eq!(sent, [1, 0]);
@@ -161,7 +161,7 @@ fn a_replica_that_holds_the_whole_limit_sends_no_reports() {
     let last = world.order(7)[2];
     world.serve(last, 60);
     world.request(last, 7, 20, WAIT);
-    world.on(last, |accounts, fleet, now| accounts.refresh((CALLER, 100), fleet, now));
+    world.on(last, |accounts, fleet, now| accounts.refresh(CALLER, 100, fleet, now));
     assert_eq!((world.messages.len(), world.figures(last).left), (0, 20));
 }
 

@@ -177,7 +177,7 @@ impl World {
         if let Some(start) = wallet.and_then(|wallet| wallet.take_now(now, amount)) {
             return Some(start);
         }
-        self.replicas[replica].accounts.take((caller, self.limit), amount, wallet, now)
+        self.replicas[replica].accounts.take(caller, self.limit, amount, wallet, now)
     }
 
     /// Settles a reservation, on the replica that made it, with a usage of at most the reserved amount.
@@ -201,7 +201,7 @@ impl World {
         let (caller, limit) = (CallerId::from_bits(caller), self.limit);
         let start = self.now(replica).unix_ms() / WINDOW * WINDOW;
         *self.used.entry((Timestamp::from_unix_ms(start), caller)).or_default() -= amount as i64;
-        self.on(replica, |accounts, fleet, now| accounts.give_back((caller, limit), amount, fleet, now));
+        self.on(replica, |accounts, fleet, now| accounts.give_back(caller, limit, amount, fleet, now));
     }
 
     fn deliver(&mut self, index: usize) {

@@ -75,7 +75,7 @@ fn charge_beyond_the_rights_blocks_all_replicas() {
             break;
         }
         let replica = (asked + 1) % 3;
-        world.on(order[replica], |accounts, fleet, now| accounts.charge((caller, 1_000), 300, fleet, now));
+        world.on(order[replica], |accounts, fleet, now| accounts.charge(caller, 1_000, 300, fleet, now));
         world.deliver_all();
         asked += 1;
     }
@@ -87,7 +87,7 @@ fn rejected_replica_learns_of_usage_beyond_the_limit() {
     let mut world = World::new(4, 100);
     let (order, caller) = (world.order(7), CallerId::from_bits(7));
     let charge = |world: &mut World, replica: usize, amount: u64| {
-        world.on(order[replica], |accounts, fleet, now| accounts.charge((caller, 100), amount, fleet, now));
+        world.on(order[replica], |accounts, fleet, now| accounts.charge(caller, 100, amount, fleet, now));
         world.deliver_all();
     };
     let owed = |world: &mut World, replica: usize| {

@@ -67,7 +67,7 @@ fn play(limit: u64, replicas: usize, steps: Vec<Step>) {
             Step::Refresh { replica, caller } if world.replicas[replica % all].lives => {
                 world.on(replica % all, |accounts, fleet, now| {
                     accounts.report_usage();
-                    accounts.refresh((CallerId::from_bits(caller), limit), fleet, now);
+                    accounts.refresh(CallerId::from_bits(caller), limit, fleet, now);
                 });
             }
             Step::Deliver(place) if !world.messages.is_empty() => world.deliver(place % mail),

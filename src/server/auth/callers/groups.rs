@@ -42,8 +42,10 @@ impl Authenticated {
     /// Rejects a request that lets the upstream run a model of another group, if that group limits the caller.
     pub(in crate::server) fn check_other_groups(
         &self,
-        (head, endpoint): (&Parts, &str),
-        (call, bulk): (&Call, &Bulk),
+        head: &Parts,
+        endpoint: &str,
+        call: &Call,
+        bulk: &Bulk,
         models: &Models,
     ) -> Result<(), Refusal> {
         if self.table.enforced_groups.iter().all(Vec::is_empty) {
