@@ -62,12 +62,14 @@ impl Backlogs {
         let key = BuildHasherDefault::<DefaultHasher>::default().hash_one((caller, standing.quota));
         let length = standing.window_end.since(standing.window_start).max(Duration::from_millis(1));
         let slices_in = |time: Duration| (time.as_millis() / length.as_millis()) as u32;
+        // `first` and `last` are the starts of the slices that contain the earliest and the latest possible retry.
         let earliest = now.plus(*retry_after);
         let latest = now.plus(MAX_OBEYED_DELAY);
         let first = standing.window_start.plus(length * slices_in(earliest.since(standing.window_start)));
         let last = first.plus(length * slices_in(latest.since(first)));
 
         let table = &mut *self.0.lock().ignore_poison();
+        // Turns that are past are removed once a minute, and also after the clock has stepped back.
         if now < table.swept || now.since(table.swept) > MAX_OBEYED_DELAY {
             table.turns.retain(|_, turn| (now..=latest).contains(&turn.due));
             table.swept = now;
@@ -80,6 +82,7 @@ impl Backlogs {
         let is_carried =
             turn.start == first && standing.quota.lifetime() > 1 && room.now > room.per_slice.max(room.usage);
         let has_current_room = turn.start == standing.window_start || is_carried;
+        // This is the number of slices that the earlier rejections fill, from the turn's slice on.
         let filled = if has_current_room {
             u64::from(turn.promised > 0 && turn.promised.saturating_add(room.usage) > room.now)
         } else {

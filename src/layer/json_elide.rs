@@ -107,8 +107,10 @@ impl JsonElider {
         }
     }
 
+    /// Processes one byte outside a string.
     fn value(&mut self, byte: u8) {
         self.searches.punctuation(byte, self.depth);
+        // Removed parts may have shown web searches, which cost a fee. So the document gets a last field for them.
         if byte == b'}' && self.depth == 1 && self.has_left_out {
             self.keep(self.searches.last_field().unwrap_or_default().as_bytes());
         }
@@ -118,6 +120,7 @@ impl JsonElider {
             return;
         }
 
+        // A long run of numbers, such as an embedding, is removed by itself, so that the array around it can be kept.
         self.vector = match byte {
             b'[' => Some(Vector { start: self.kept.len() + 1, length: 0 }),
             b'0'..=b'9' | b',' | b'.' | b'-' | b'+' | b'e' | b'E' => {
@@ -181,6 +184,7 @@ impl JsonElider {
     /// Appends part of a string. A string that grows too long is replaced by an empty one.
     fn string(&mut self, start: usize, chunk: &[u8]) {
         self.searches.part_of_string(chunk);
+        // If even the opening quote is missing, the string has been removed.
         if self.leaving_out || self.kept.len() == start {
             return;
         }
@@ -191,6 +195,7 @@ impl JsonElider {
         self.keep(chunk);
     }
 
+    /// Processes the backslash or the closing quote that follows plain text in a string.
     fn end_of_plain(&mut self, start: usize, end: u8) {
         if end == b'\\' {
             self.string(start, &[end]);

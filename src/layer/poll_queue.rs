@@ -157,6 +157,7 @@ impl Place<'_> {
         Some(act(queue.get_mut(&self.position)?, is_oldest))
     }
 
+    /// Waits until `is_ready` accepts the request's entry. Its second argument is whether the request is the oldest.
     async fn until(&self, mut is_ready: impl FnMut(&mut Entry, bool) -> bool) {
         poll_fn(|cx| {
             let poll = self.with_entry(|entry, is_oldest| {

@@ -103,6 +103,7 @@ impl Overtaking {
     /// Sets what the request has reserved.
     pub(super) fn hold(&mut self, claim: Claim) {
         for OvertakenPart { sum, unit, amount } in &mut self.0 {
+            // The difference wraps around, so this subtracts if the reservation has shrunk.
             sum.fetch_add(claim.amount(*unit).wrapping_sub(*amount), Relaxed);
             *amount = claim.amount(*unit);
         }

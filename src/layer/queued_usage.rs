@@ -39,6 +39,7 @@ impl QueuedUsage {
         let mut added = QueuedAmounts { usage: Arc::clone(self), amounts: Vec::new() };
         let arrived = caller.now().minus(waited);
 
+        // A request that has already queued does not count in windows that began after its arrival.
         for unspent in caller.unspent().filter(|unspent| is_new || unspent.standing.window_start <= arrived) {
             let standing = unspent.standing;
             let key = (caller.id(), standing.quota, standing.window_start);
@@ -46,6 +47,7 @@ impl QueuedUsage {
 
             let mut table = self.lock();
             let queued = table.entry(key).or_default();
+            // A caller's first queued request is never rejected here.
             if is_new && *queued > 0 && queued.saturating_add(amount) > unspent.amount {
                 return Err(caller.exhausted(standing, standing.resets_in.min(MAX_OBEYED_DELAY)));
             }

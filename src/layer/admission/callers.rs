@@ -159,6 +159,7 @@ impl Drop for CallerHold<'_> {
     fn drop(&mut self) {
         let mut state = self.admission.state();
         if state.queued.is_none() && state.reservations.is_empty() {
+            // Only one set is kept. If another wait has already left one, this set is refunded.
             state.reservations = take(&mut self.reservations);
         }
     }
@@ -200,6 +201,7 @@ impl<'a> CallerAdmission<'a> {
         let model = &call.model;
         let Err(mut rejection) = self.reserve(|| MaxWaits::of(deployments())).await else { return Ok(()) };
 
+        // A retry is useless until one of the deployments has room too.
         let deployments_full_for = deployments().map(|deployment| deployment.full_for(call, prompts)).min();
         rejection.not_before(deployments_full_for.unwrap_or_default());
 
@@ -269,6 +271,7 @@ impl<'a> CallerAdmission<'a> {
         Ok(())
     }
 
+    /// Polls the caller's limits until they admit the request, or waiting can no longer help. Sets `self.waited`.
     async fn wait_for_quota(
         &mut self,
         mut rejection: Box<CallerRejection<'a>>,
@@ -319,6 +322,7 @@ impl<'a> CallerAdmission<'a> {
                 break Err(rejection);
             };
 
+            // It is rejected if the caller's queued requests are expected to use up a limit, or the queue is full.
             if queued.is_none() {
                 queued = self.count_as_queued(None, Duration::ZERO, !was_queued).ok();
             }
@@ -348,6 +352,7 @@ impl<'a> CallerAdmission<'a> {
     ) -> Result<Option<CallerHold<'a>>, Box<CallerRejection<'a>>> {
         let Payers { enforced, observed, budgets, .. } = self.payers;
         if enforced.is_empty() && observed.is_empty() {
+            // With only budgets the hold is empty, but `CallerHold::keep` must still remove the request's queued usage.
             return Ok((!budgets.is_empty()).then(|| CallerHold { admission: self, reservations: Vec::new() }));
         }
 
@@ -381,6 +386,7 @@ impl<'a> CallerAdmission<'a> {
         {
             let requested = cost();
             let Some(estimates) = estimates else { continue };
+            // A budget's account counts millionths of a dollar as tokens.
             let blocked = |inner| Box::new(Blocked::BehindQueued(owner.clone(), BudgetDenied { inner, requested }));
             let added = estimates.queued.add(&account.0, Claim::tokens(requested.micros()), waited, is_new);
             amounts.push(added.map_err(blocked).map_err(Rejection::Budget)?);
@@ -390,6 +396,8 @@ impl<'a> CallerAdmission<'a> {
         Ok(())
     }
 
+    /// Adds the request to the queued usage of each enforced limit, until the result is dropped. This fails if the
+    /// request `is_new`, and is not expected to fit beside the caller's other queued requests.
     fn count_as_queued(
         &self,
         mean_output: Option<u64>,

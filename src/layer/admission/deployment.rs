@@ -85,6 +85,7 @@ impl Deployment {
         let now = self.handle.now();
         let policy = self.handle.policy();
         let mut standings = self.handle.recent_usage();
+        // An observed limit rejects nothing, so only a pause counts.
         if policy.mode == Mode::Observe {
             standings.clear();
         }

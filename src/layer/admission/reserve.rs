@@ -102,6 +102,7 @@ impl<'a> Reserver<'a> {
             }
         };
 
+        // This comes after all reservations, because it may claim a circuit breaker's single probe.
         check(candidate.enter(&self.request, model.name, !self.stopwatch.waited().is_zero()), &tolerates)?;
         if slot.as_ref().is_some_and(Slot::is_over_limit) {
             self.metrics.would_refuse(&Owner::Deployment(limit_id(candidate).into()), None);
@@ -121,6 +122,7 @@ impl<'a> Reserver<'a> {
             let output = candidate.deployment().meter.mean_output();
             let quote = || self.quote(candidate, model).ok().flatten();
             let cost = || quote().map_or(Usd::default(), |spend| spend.quote.while_queued(output));
+            // A request with a deadline has already queued for its caller's slots.
             let is_new = !self.was_queued() && callers.deadline.is_none();
             callers.enqueue(output, cost, self.stopwatch.waited(), is_new)?;
         }
@@ -133,6 +135,7 @@ impl<'a> Reserver<'a> {
         self.was_queued.load(Ordering::Relaxed)
     }
 
+    /// Prices the request at a candidate. Returns `None` if no budget is charged for it.
     fn quote(&self, candidate: &impl Candidate, model: Model<'a>) -> Result<Option<Box<Spend>>, Rejection<'a>> {
         let Some(bill) = self.bill else { return Ok(None) };
         candidate.quote(&self.request, Bill { model: model.name, ..bill }).map_err(Rejection::Budget)
@@ -162,6 +165,7 @@ impl<'a> Reserver<'a> {
             && !self.request.prompts.are_only_counted()
             && let Some(slots) = candidate.deployment().handle.slots()
         {
+            // This waits only for peers. The wait in the queue for slots is in `wait.rs`, where nothing else is held.
             let mut acquire = slots.acquire().wait(Duration::ZERO).tentative();
             let decision = match poll_once(&mut acquire).await {
                 Poll::Ready(decision) => decision,
@@ -194,6 +198,7 @@ impl<'a> Reserver<'a> {
         let outlook = || sizing.outlook();
 
         let begun = Instant::now();
+        // The larger claim is optional, so it is taken only if this pod has that much now.
         let preferred = sizing.preferred_claim(estimate).and_then(|claim| handle.probe(claim).ok());
         let decision = if preferred.is_some() || wait == QuotaWait::None {
             let decision = preferred.map_or_else(|| handle.probe(claim), Ok);
@@ -210,6 +215,7 @@ impl<'a> Reserver<'a> {
                 }
                 (_, acquire) => acquire.tentative(),
             };
+            // The first poll shows whether the request has to wait, and for how long.
             if let Poll::Ready(decision) = poll_once(&mut acquire).await {
                 self.metrics.decided(begun.elapsed());
                 decision

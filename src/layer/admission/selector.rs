@@ -153,6 +153,7 @@ where
             match self.try_at(candidate, model, wait, |_| false).await {
                 Ok(granted) => return Some(granted),
                 Err(index) => {
+                    // Peers may have the quota, so a later step can wait briefly at this candidate.
                     if let Rejection::Denied(_, _, denied) = &self.obstacles[index].rejection {
                         self.untried.as_mut()?.steps.record_rejection(step, denied);
                     }
@@ -201,6 +202,7 @@ where
         if self.reported().is_some() {
             return None;
         }
+        // Only candidates in cooldown are left, and a cooldown is never the final rejection.
         let model = self.obstacles.first()?.target.model;
         self.last_resort(model).await
     }
@@ -216,6 +218,7 @@ where
         self.defers_hung = false;
 
         match self.last_resort(model).await {
+            // The last resort has rejected the request for another reason, which may end in time.
             None if self.obstacles.iter().any(|obstacle| obstacle.is_last_resort) => self.wait().await,
             granted => granted,
         }
@@ -300,6 +303,7 @@ where
         let is_same = |obstacle: &Obstacle<'a, C>| {
             std::ptr::eq(obstacle.target.candidate, candidate) && obstacle.target.model.rank == model.rank
         };
+        // The new try replaces the candidate's earlier obstacle, but keeps the class that was chosen then.
         let handle =
             self.obstacles.iter().position(is_same).and_then(|index| self.obstacles.remove(index).target.handle);
         let mut target = Target { candidate, model, handle };
@@ -314,6 +318,7 @@ where
         Ok(granted)
     }
 
+    /// Inserts an obstacle by the rank of its model and then by its end, and returns its index.
     fn insert(&mut self, obstacle: Obstacle<'a, C>) -> usize {
         let place = (obstacle.target.model.rank, obstacle.end.plus(TIE));
         let later = self.obstacles.iter().position(|other| (other.target.model.rank, other.end) > place);

@@ -62,6 +62,7 @@ impl SlotWait {
         decision
     }
 
+    /// Leaves the queue of the present limit, and adds the time in it to `waited`.
     pub(super) fn end(&mut self) {
         self.place = None;
         self.waited += self.since.take().map_or(Duration::ZERO, |since| since.elapsed());

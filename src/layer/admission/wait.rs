@@ -47,6 +47,7 @@ impl<'a, C: Candidate> Obstacle<'a, C> {
         Self { target, rejection, end, is_final, is_stale: false, is_last_resort: false }
     }
 
+    /// Replaces the rejection with that of a new try. The obstacle stays final, or a last resort, if it was.
     fn update(&mut self, rejection: Rejection<'a>, wait: QuotaWait) {
         let new = Self::new(Target { ..self.target }, rejection, wait);
         *self = Self { is_final: self.is_final || new.is_final, is_last_resort: self.is_last_resort, ..new };
@@ -107,6 +108,7 @@ impl<'w, 'a, C: Candidate> CandidateWait<'w, 'a, C> {
 
     /// Waits until this candidate admits the request, or no candidate is expected to.
     async fn run(mut self) -> Option<Granted<'a, C>> {
+        // A stale rejection is outdated, so the request may queue at this candidate again.
         self.obstacle.is_final &= !self.obstacle.is_stale;
         loop {
             let obtained = if self.obstacle.is_stale { Obtained::Nothing } else { self.until_next_try().await? };
@@ -121,6 +123,7 @@ impl<'w, 'a, C: Candidate> CandidateWait<'w, 'a, C> {
         let Waits { reserver, expected, quota_queue } = self.shared;
         loop {
             let step = self.begin_step();
+            // Replace this candidate's part of the count.
             expected.fetch_add(step.is_expected().into(), Relaxed);
             expected.fetch_sub(self.is_expected.into(), Relaxed);
             self.is_expected = step.is_expected();
@@ -174,6 +177,7 @@ impl<'w, 'a, C: Candidate> CandidateWait<'w, 'a, C> {
     /// Tries to take everything, and otherwise records the new obstacle.
     async fn try_again(&mut self, obtained: Obtained<'w>) -> Option<Granted<'a, C>> {
         let Self { shared: Waits { reserver, expected, quota_queue }, obstacle, is_expected, place, .. } = self;
+        // Without the permit to queue for quota, the try waits only for quota from peers.
         let if_free = || {
             let permit = quota_queue.try_acquire().ok()?;
             (*is_expected && !obstacle.is_final).then_some(permit)
@@ -200,6 +204,7 @@ impl<'w, 'a, C: Candidate> CandidateWait<'w, 'a, C> {
         }
 
         let was_last_resort = obstacle.is_last_resort;
+        // A cooldown is tolerated if the candidate was chosen despite it, or is the only one still expected to serve.
         let is_last_resort = |availability| {
             availability == Availability::Cooldown && (was_last_resort || *is_expected && expected.load(Relaxed) == 1)
         };
@@ -215,12 +220,14 @@ impl<'w, 'a, C: Candidate> CandidateWait<'w, 'a, C> {
             matches!(&self.obstacle.rejection, Rejection::Caller(rejection) if rejection.awaits_peer(self.awaits_peer));
         let step = self.situation(queue).next_step();
 
+        // The wait for a slot does not poll, because slots have a queue of their own.
         self.place = match step {
             WaitStep::GiveUp | WaitStep::QueueForSlot(_) => None,
             _ => queue.join(self.place.take(), reserver.stopwatch.arrival()),
         };
 
         match step {
+            // A wait for quota is counted by `Reserver::reserve`, once the request is in the deployment's queue.
             WaitStep::QueueForQuota | WaitStep::Watch | WaitStep::GiveUp => step,
             WaitStep::PollForRefunds(_) | WaitStep::Poll(_) if self.place.is_none() => WaitStep::Watch,
             _ => {
@@ -232,6 +239,7 @@ impl<'w, 'a, C: Candidate> CandidateWait<'w, 'a, C> {
         }
     }
 
+    /// Collects the facts that decide the next step. `queue` is the queue for the present obstacle.
     fn situation(&self, queue: PollQueue<'_>) -> Situation {
         let Obstacle { target, rejection, is_final, .. } = &*self.obstacle;
         let reserver = self.shared.reserver;
@@ -279,6 +287,7 @@ impl<'w, 'a, C: Candidate> CandidateWait<'w, 'a, C> {
     }
 }
 
+/// Waits until the request should check its obstacle. Without a place in a queue, that never happens.
 async fn next_check(place: &mut Option<Place<'_>>) {
     match place {
         Some(place) => place.next_check().await,

@@ -87,6 +87,7 @@ impl Stopwatch {
         self.earlier += waited;
     }
 
+    /// Adds an earlier wait that counts only against `burst_wait`.
     pub(super) fn add_burst(&mut self, waited: Duration) {
         self.add(waited);
         *self.burst_ms.get_mut() += waited.as_millis() as u64;

@@ -83,6 +83,7 @@ impl CallerHistory {
         self.assumed_hits[0] <= now && self.prompts.expects_hit(parts)
     }
 
+    /// Uses up one assumed hit. The history is kept until the hit is due again, so that expiry cannot restore it.
     pub(in crate::layer) fn record_assumed_hit(&mut self, now: Timestamp) {
         let available = now.plus(ASSUMED_HITS_PERIOD);
         self.assumed_hits[0] = available;
@@ -90,6 +91,7 @@ impl CallerHistory {
         self.kept_until = self.kept_until.max(available);
     }
 
+    /// Returns the forecast for a request beside this many other choices in flight.
     pub(super) fn forecast(&self, others: u64, now: Timestamp) -> Forecast {
         let mean_output = self.outputs.of(1).unwrap_or(0);
         Forecast {

@@ -115,11 +115,13 @@ impl CallerEstimates {
         self.issue(caller.id(), caller.own_debts(), caller.now())
     }
 
+    /// Counts a request among its caller's requests in flight, and removes expired histories.
     fn issue(self: &Arc<Self>, caller: CallerId, debts: OwnDebts, now: Timestamp) -> Ticket {
         let mut table = self.lock();
         if table.callers.len() >= table.sweep_at {
             let is_current = |history: &CallerHistory| !history.has_expired(now);
             table.callers.retain(|_, state| state.requests > 0 || state.history.as_deref().is_some_and(is_current));
+            // The table must double before the next sweep, so the cost for each request stays constant on average.
             table.sweep_at = 2 * table.callers.len() + 64;
         }
 
@@ -207,6 +209,7 @@ impl Ticket {
         self.choices = choices;
         self.with(|state| {
             state.choices = state.choices.saturating_add(choices);
+            // Each choice counts as a request, so the request's own further choices are among the others.
             let others = state.choices.saturating_sub(1);
             state.history.as_ref().map(|history| history.forecast(others, now)).unwrap_or_default()
         })

@@ -83,6 +83,7 @@ impl Capacity {
 impl Demand {
     /// Returns the demand of a request that any of these deployments may serve. Without any, the defaults apply.
     pub fn new<'a>((call, prompts): (&Call, &Prompts), deployments: impl IntoIterator<Item = &'a Meter>) -> Self {
+        // Any of the deployments may serve the request, so each of these takes the least favourable value.
         let mut prompt = None;
         let mut counted_text = None;
         let mut default_cap = None;
@@ -162,6 +163,7 @@ impl Demand {
     pub(in crate::layer) fn expected(&self, capacity: Capacity, overruns: Overruns, forecast: Forecast) -> Self {
         let Forecast { proven_output, mean_output, repeated_output, .. } = forecast;
         let unproven = self.default_output(capacity);
+        // The floor limits how many proven requests can be in flight at once.
         let floor = capacity.for_part(Unit::OutputTokens) / PROVEN_OUTPUT_DIVISOR;
         let proven = proven_output.map(|longest| if overruns == Overruns::Repay { mean_output } else { longest });
         let output = proven.map_or(unproven, |proven| proven.max(floor).min(unproven)).max(repeated_output);
@@ -169,6 +171,7 @@ impl Demand {
         let cap = if !self.is_capped {
             output
         } else if self.counts_cap {
+            // The caller is charged `max_tokens` however short the response is.
             self.cap
         } else {
             self.cap.min(output)
@@ -229,6 +232,7 @@ impl Demand {
         let input = capacity.for_part(Unit::InputTokens) / SMALL_REQUEST_DIVISOR;
         let output = capacity.for_part(Unit::OutputTokens) / SMALL_REQUEST_DIVISOR;
 
+        // Cache hits and the tokens of files are uncertain. Any other prompt counts in full.
         let prompt = match self.parts {
             PromptParts { is_discounted: true, .. } => input,
             PromptParts { new_files: 1.., new, .. } => new.saturating_add(input),

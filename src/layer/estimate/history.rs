@@ -277,6 +277,7 @@ impl UsageHistory {
         samples.push(used, sample);
         samples.parts.record(parts, used.prompt);
 
+        // Updates are batched to save time, unless the history is short or an overrun suggests different traffic.
         let is_overrun = used.output > Some(self.output().saturating_mul(OVERRUN_FACTOR));
         if is_overrun || samples.seen <= MIN_HISTORY as u64 || samples.seen.is_multiple_of(RELEARN_EVERY) {
             self.update_estimates(&samples);
@@ -286,6 +287,7 @@ impl UsageHistory {
         }
     }
 
+    /// Recomputes all cached estimates from the samples.
     fn update_estimates(&self, samples: &Samples) {
         let mut outputs = samples.outputs();
         let count = outputs.len();
@@ -308,6 +310,7 @@ impl UsageHistory {
         let mut weighted = CubeWeighted::default();
         for (used, _) in &samples.ring {
             let Some(output) = used.output else { continue };
+            // Only the length within one window counts towards the weight.
             let per_window = (output as f64 / used.windows.max(1.0)).ceil() as u64;
             weighted.add(1, per_window.min(longest), output.min(longest), 1);
         }
@@ -318,6 +321,7 @@ impl UsageHistory {
         self.update_densities(samples);
     }
 
+    /// Recomputes the plain and the weighted tokens per unit of size. The initial estimate counts as further samples.
     fn update_densities(&self, samples: &Samples) {
         let prior_weight = samples.prior_weight();
         for ((sums, first), density) in samples.prompt_sums.iter().zip(FIRST_DENSITIES).zip(&self.unweighted_densities)

@@ -302,6 +302,7 @@ impl Meter {
 
     /// Records the complete response to a request that was admitted at `began`.
     pub(in crate::layer) fn record_response(&self, choices: u64, began: Timestamp) {
+        // This finds the shortest slice of a sliding window, or 0 if no token limit is one.
         let slice_ms = self.min_of_quotas(&TOKENS, |_, quota| match quota.kind() {
             WindowKind::Sliding { .. } => quota.slices().length().as_millis() as u64,
             _ => u64::MAX,
@@ -318,6 +319,7 @@ impl Meter {
 
     /// Returns how long peers must have reported no usage before they are taken to have nothing in flight.
     pub(in crate::layer) fn peers_idle_after(&self) -> std::time::Duration {
+        // The mean is 0 before the first response.
         match self.slow_start.response_ms.load(std::sync::atomic::Ordering::Relaxed) {
             0 => self.time_to_refunds(),
             ms => {
@@ -343,6 +345,7 @@ impl Meter {
         prompts.parts(&self.sizes(prompts), counted_text, self.caching())
     }
 
+    /// Returns when this deployment counts less for a prompt that repeats an earlier one.
     pub(super) fn caching(&self) -> Caching {
         if !self.metering.has_cache_discount() {
             Caching::NoDiscount
@@ -396,7 +399,8 @@ impl Meter {
         prompts.bound(self.metering.tokenizer, self.image_rule)
     }
 
-    /// Returns the claim of a request that arrives now, without slow start's surcharge.
+    /// Returns the claim of a request that arrives now, without slow start's surcharge. It also records the arrival in
+    /// the history, and updates the first estimate, because the limits may have changed.
     pub(in crate::layer) fn estimate(&self, call: &Call, prompts: &Prompts) -> Claim {
         self.history.set_guess(self.first_output());
         self.history.record_arrival();
@@ -467,6 +471,7 @@ impl Meter {
 
     /// Returns whether a reservation is at most 5% of every total and input token limit.
     fn is_small(&self, claim: &Claim) -> bool {
+        // The minimum is 0 if the claim is too large for any of the quotas.
         let fits = |_, quota: Quota| u64::from(claim.amount(quota.unit()) <= quota.amount() / SMALL_REQUEST_DIVISOR);
         self.min_of_quotas(&[Unit::Tokens, Unit::InputTokens], fits) != Some(0)
     }
@@ -476,6 +481,7 @@ impl Meter {
         let prompt = clamp_if_may_fit(prompt.expected, prompt.least, self.capacity(&[Unit::Tokens, Unit::InputTokens]));
         let output = self.expected_output(call).saturating_mul(call.choices).min(max_output.unwrap_or(u64::MAX));
         let claim = self.counting.claim(prompt, self.fitting(prompt, output));
+        // Some providers hold `max_tokens` while the request is in flight, however short its response is.
         let held = self.counting.held(prompt, max_output.unwrap_or(0)).min(self.capacity(&[Unit::Tokens]));
         claim.with(Unit::Tokens, claim.amount(Unit::Tokens).max(held))
     }
@@ -520,6 +526,7 @@ impl Meter {
     /// Clamps an output estimate so that the request fits the limits. An estimate must not cause a request that may fit
     /// to be rejected.
     fn fitting(&self, prompt: u64, estimate: u64) -> u64 {
+        // `counting.output` is the weight of an output token in a limit on total tokens.
         let capacity = self.capacity(&[Unit::Tokens]).saturating_sub(prompt) / self.counting.output;
         estimate.min(capacity).min(self.capacity(&[Unit::OutputTokens]))
     }

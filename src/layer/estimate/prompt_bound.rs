@@ -260,6 +260,7 @@ impl Prompts {
     }
 }
 
+/// Counts a prompt with one tokenizer: on this thread if that is cheap, and otherwise on a blocking thread.
 async fn count(
     dialect: &Arc<dyn Dialect>,
     call: &Call,

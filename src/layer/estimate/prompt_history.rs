@@ -95,6 +95,7 @@ impl PromptHistory {
         // One expensive file must not keep all later ones out, because a rejected file corrects nothing.
         self.file_tokens -= self.file_tokens / HISTORY as u64;
 
+        // Only the total is reported. The largest part is taken to have cost what the other text is not expected to.
         let cached = self.of_cached_text(parts).unwrap_or(0);
         let beside_new = charged.saturating_sub(self.of_new(parts));
         if parts.is_mostly_files() {
@@ -115,6 +116,7 @@ impl PromptHistory {
     pub(in crate::layer) fn record_unreported(&mut self, parts: PromptParts, is_repeated: bool) {
         if is_repeated {
             self.cached = Default::default();
+            // This is the ratio with a discount, which includes cache hits too.
             self.new[1] = MovingRatio::default();
         }
 

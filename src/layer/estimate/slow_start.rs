@@ -39,6 +39,7 @@ pub(in crate::layer) struct RecentResponses {
 }
 
 impl RecentResponses {
+    /// Records a response that ends now. If the earlier ones are no longer evidence, the mean duration starts again.
     pub(in crate::layer) fn record(&mut self, choices: u64, began: Timestamp, now: Timestamp) {
         let is_new_traffic = began > self.last_end && !self.prove(0, now);
         self.responses = if is_new_traffic { 1 } else { (self.responses + 1).min(MIN_HISTORY) };

@@ -101,6 +101,7 @@ impl Shared {
         let (call, prompt) = match request::read(&*self.dialect, &mut head, body, self.max_body).await {
             Ok(Some(parsed)) => parsed,
             Ok(None) => {
+                // The request runs no model, so it passes unmetered.
                 let response = service.call(Request::from_parts(head, Bytes::new().into())).await?;
                 let charge = Charge::default();
                 let dialect = self.dialect.clone();
@@ -167,6 +168,7 @@ impl Shared {
 
     /// Counts the prompt with each tokenizer that a reservation needs.
     async fn count(&self, call: &Call, prompt: Prompt, deployments: &[Deployment], payers: &Payers) -> Prompts {
+        // A caller's limits and budgets reserve the upper bound, even where the deployment needs no count.
         let needs_bound = !(payers.enforced.is_empty() && payers.budgets.is_empty());
         let meters = deployments.iter().map(|deployment| &deployment.0.limits.meter);
         let tokenizers: Vec<_> =
@@ -190,6 +192,7 @@ impl Shared {
 
         let callers = &*callers;
         let bill = Bill { payers: &payers.budgets, model: &call.model, path: self.dialect.path(), bulk: Bulk::none() };
+        // Each deployment is a level of its own, so they are tried in the order of the route.
         let selector = Selector::new(deployments.chunks(1), request, Some(&*self.metrics));
         let mut selector = selector.with_budgets(bill).with_callers(callers).sole_option(deployments.len() == 1);
 

@@ -76,6 +76,7 @@ impl Quote {
         let makes_images = IMAGES.contains(&path) && prices.own.has(Part::ImageOutput);
         // Providers charge for reranking by the query, so only the operator can say that tokens determine its cost.
         let is_by_tokens = PRICED_BY_TOKENS.contains(&path) || (prices.is_written && Other::is_scoring(path));
+        // A cap of 0 marks an API without output, such as embeddings, which needs no price for it.
         if !prices.own.has(Part::Output) && call.cap != Some(0) {
             return Err(Blocked::UnpricedModel);
         } else if !prices.own.is_free() && !is_by_tokens && !path.starts_with(':') && !makes_images {
@@ -94,6 +95,7 @@ impl Quote {
             }
         }
 
+        // The other models may have larger context windows than the deployment's own.
         let context_window = if others.is_empty() { prices.own.context_window } else { None };
         let prompts = &prompts.within([context_window]);
         let demand = Demand::new((call, prompts), [meter]);
@@ -158,6 +160,7 @@ impl Quote {
         sum(self.other_models().map(|model| self.bound_at(model, self.prompt, output)).chain([own]))
     }
 
+    /// Returns the most that these tokens can cost at another model.
     fn bound_at(&self, model: &str, prompt: u64, output: u64) -> Usd {
         self.prices.other(model).unwrap_or_else(|| self.prices.unlisted()).upper_bound(prompt, output, &self.asked)
     }
@@ -240,6 +243,7 @@ impl Quote {
         self.prices.is_router() || *has_fallen_back || (!self.prices.is_own(model) && self.others.iter().any(is_named))
     }
 
+    /// Applies `cost` to the price of the model that has answered. A router's own price is added as its fee.
     fn at_reported_model(&self, cost: impl Fn(&Price) -> Usd) -> Usd {
         let prices = &self.prices;
         let model = &self.reported.model;

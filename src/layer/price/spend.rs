@@ -83,6 +83,7 @@ impl Spend {
         for payer in payers.into_iter().flatten() {
             let caller = &payer.account.0;
             let mut ticket = payer.estimates.as_ref().map(|estimates| estimates.enter(caller));
+            // An observed budget rejects nothing. Its rejection is kept, and the cost is charged at the settlement.
             let (permit, mut overtaking) = match payer.acquire(&self.quote, ticket.as_mut(), &ahead(payer)).await {
                 Err(
                     Blocked::Denied(_, denied, ..) | Blocked::BehindOwn(_, denied, _) | Blocked::InDebt(_, denied, _),
@@ -137,6 +138,7 @@ impl Held {
         let cost = caller.map_or(dollars.total, |_| reserved.min(dollars.caller_max).max(dollars.caller_min));
 
         match (permit, &ticket) {
+            // An excess in a sliding window or a bucket becomes a debt that later slices repay.
             (Ok(permit), Some(ticket)) if is_final && cost > reserved => {
                 permit.0.settle_or_owe(Claim::tokens(cost.micros()), |limit, quota, debt| {
                     owe_for_span(limit, ticket, quota, debt)
@@ -210,6 +212,7 @@ impl BudgetPayer {
         let caller = &self.account.0;
         let most = quote.upper_bound(quote.known_cap().unwrap_or(quote.cap));
         let [least, wanted] = if quote.is_capped || quote.is_strict { [most; 2] } else { self.uncapped(quote, most) };
+        // A deployment's budget has no ticket and so no turn, which an estimate needs.
         let has_ticket = ticket.is_some();
         let estimate = || if has_ticket { self.estimate(quote, most) } else { None };
 

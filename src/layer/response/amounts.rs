@@ -85,13 +85,16 @@ enum CallerRule {
 
 /// Returns what an attempt is charged, or `None` if everything is refunded.
 pub(super) fn amounts(reserved: &Reservation<'_>, seen: &Observation, ending: Ending) -> Option<Amounts> {
+    // This describes the response, whereas `reserved.is_stream` describes the request.
     let is_stream = seen.head == Head::Stream;
     let stops_upstream = is_stream || (reserved.is_cancellable && seen.head == Head::Pending);
     let is_cancelled = reserved.is_cancellable && ending == Ending::Abandoned && !seen.head.is_failure();
+    // Some streams report a prompt of 0 at first and the real one at the end, which an unfinished one has not reached.
     let tally = if is_stream && ending != Ending::Complete { seen.tally.without_empty_prompt() } else { seen.tally };
     let seen = &Observation { tally, ..*seen };
 
     let ending = match ending {
+        // The upstream stops generating, so this costs the same as a response that broke off.
         Ending::Abandoned if stops_upstream => Ending::Failed,
         // An error costs the same whether or not its body is read.
         Ending::Abandoned | Ending::Unreadable if seen.head.is_failure() => Ending::Failed,
@@ -139,6 +142,7 @@ pub(super) fn amounts(reserved: &Reservation<'_>, seen: &Observation, ending: En
         _ => rule,
     };
 
+    // Cached tokens are also discounted in an assumed usage, if its prompt is the reported one.
     let (usage, claim) = match used {
         Reported(usage) => (Some(usage), reserved.metering.discounted(usage)),
         Assumed(claim) if seen.tally.prompt() == Some(claim.amount(Unit::InputTokens)) => {
@@ -151,6 +155,7 @@ pub(super) fn amounts(reserved: &Reservation<'_>, seen: &Observation, ending: En
     };
 
     let tokens = reserved.token_counts(seen, used);
+    // A stopped response is one whose generation has ended early. An estimate can then replace the caller's bound.
     let is_stopped = is_cancelled
         || match seen.head {
             Head::Pending => outcome == Outcome::Cut && reserved.is_stream,
@@ -189,6 +194,7 @@ pub(super) fn amounts(reserved: &Reservation<'_>, seen: &Observation, ending: En
         dollars: Dollars::default(),
     };
 
+    // An error status, or an error event before any output, costs no dollars.
     let is_declined = matches!(seen.head, Head::Declined | Head::ServerError)
         || (seen.has_error && !seen.has_output && outcome != Outcome::Reported);
     match reserved.quote {
@@ -219,10 +225,12 @@ fn dollars(
     if outcome == Outcome::Reported {
         return for_all(of_tokens());
     }
+    // A background response is charged its bound, until a poll reports its usage.
     if seen.is_in_background() {
         return for_all(quote.cost_at_all_models(prompt_bound, quote.longest_output()));
     }
     match rule {
+        // The response does not show the work of the other models, so all of them are charged their bound.
         Bound(_) if quote.has_other_models() => {
             for_all(quote.cost_at_all_models(prompt_bound, quote.max_output().max(tokens.output)))
         }
@@ -232,6 +240,7 @@ fn dollars(
         Stopped { prompt, output } => Dollars { total: of_tokens(), ..for_all(quote.cost(prompt, output)) },
         Bound(output) => {
             let most = quote.max_output();
+            // Without `max_tokens` there is no true bound, so the caller's minimum covers only the output so far.
             let least = if quote.is_capped { most } else { output };
             let caller_min = quote.cost(prompt_bound, least);
             let caller_max = quote.cost(prompt_bound, most);
@@ -294,6 +303,7 @@ impl Reservation<'_> {
         self.callers_prompt.filter(|reserved| self.may_assume_hit && *reserved < prompt)
     }
 
+    /// Returns the charge to the caller's token limits by this rule. `used` is what the upstream is taken to have used.
     fn caller_claim(&self, seen: &Observation, used: Claim, rule: CallerRule) -> Claim {
         let Demand { prompt, parts, is_capped, .. } = self.demand;
         let used = match rule {
@@ -325,6 +335,7 @@ impl Reservation<'_> {
         on_arrival.min(prompt.saturating_add(self.demand.output()))
     }
 
+    /// Returns the tokens by kind, without discounts or weights. The cache's reads and writes are part of the input.
     fn token_counts(&self, seen: &Observation, used: Used) -> TokenCounts {
         let [input, output] = match used {
             Reported(usage) => [usage.prompt, usage.total.saturating_sub(usage.prompt)],

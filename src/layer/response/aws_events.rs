@@ -45,6 +45,7 @@ impl AwsEvents {
             let [length, headers] = [length, headers].map(|word| u32::from_be_bytes(*word) as usize);
             let is_intact = crc32fast::hash(&rest[..PRELUDE - CHECKSUM]).to_be_bytes() == *checksum;
             if !is_intact || headers.saturating_add(PRELUDE + CHECKSUM) > length {
+                // The start of the next message is unknown, so the rest of the stream is forwarded unread.
                 self.unread = usize::MAX;
             } else if length > MAX_MESSAGE || !self.allowance.resize(length) {
                 self.unread = length;
@@ -85,6 +86,7 @@ fn json_of<'a>(headers: &[u8], payload: &'a [u8]) -> Cow<'a, [u8]> {
     wrapped.and_then(|chunk| BASE64_STANDARD.decode(chunk["bytes"].as_str()?).ok()).map_or(payload.into(), Cow::from)
 }
 
+/// Returns a header's value as text. Each header is its name's length, its name, a byte for its type, and its value.
 fn header<'a>(mut headers: &'a [u8], wanted: &str) -> Option<&'a str> {
     let mut take = |length: usize| headers.split_off(..length);
     loop {

@@ -136,12 +136,14 @@ impl Background {
                 (quote.cost(input, output), TokenCounts { input, output, ..TokenCounts::default() })
             }
             (Outcome::Cut, ..) => (bound, before.tokens),
+            // A response that failed before any output costs no dollars.
             _ => (Usd::default(), TokenCounts::default()),
         };
 
         for window in self.windows.drain(..) {
             match window.unit {
                 Some(unit) => window.correct(self.caller.charged.amount(unit), caller.amount(unit)),
+                // A window without a unit is a budget's.
                 None => window.correct(bound.micros(), total.micros()),
             }
         }

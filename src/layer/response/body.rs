@@ -90,6 +90,7 @@ impl BodyBuffer {
     /// Returns an upper bound on the generated tokens.
     fn text_bytes(&self, dialect: &dyn Dialect) -> u64 {
         let kept = dialect.text_bytes(self.text());
+        // A shortened body has lost its long strings, so only its full length is a bound.
         if self.long.is_some() { kept.max(self.bytes) } else { kept }
     }
 }
@@ -131,12 +132,14 @@ impl Form {
             }
             _ if charge.is_settled() => {}
             Self::Whole { buffer, failed } => {
+                // The usage of a background response is not final while it is running.
                 let is_running = charge.observation().is_in_background() && background::is_running(buffer.text());
                 let report = if is_running { Report::None } else { dialect.report(buffer.text()) };
                 charge.read_details(buffer.text(), report);
 
                 let seen = charge.observation();
                 seen.received(0, report);
+                // Without reported usage, the charge depends on the amount of text.
                 if !*failed && seen.tally.usage().is_none() {
                     seen.received(buffer.text_bytes(dialect), Report::None);
                 }
@@ -347,6 +350,7 @@ fn record_event(
     }
 
     let finished = finished_choices(json);
+    // Some servers report the usage of each choice separately. It is partial until the last choice has its report.
     let is_partial = dialect.path().ends_with("/completions") && charge.observation().choices.add(&mut event, finished);
     *is_over |= held_slots::ends_stream(dialect, &event, json);
     charge.read_details(json, event.report);
@@ -379,6 +383,7 @@ fn record_event(
 /// Counts the choices that end in an event of OpenAI, Gemini or Bedrock. Generated text cannot imitate these fields,
 /// because its quotes are escaped.
 fn finished_choices(json: &[u8]) -> u64 {
+    // All three names end like this, so one search finds them.
     static NAME_END: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new("eason\""));
     let has_reason = |at: &usize| {
         let (name, rest) = json.split_at(at + NAME_END.needle().len());
@@ -422,6 +427,7 @@ where
             let why = match polled {
                 Poll::Ready(Some(Ok(frame))) => {
                     this.idle_timeout.reset();
+                    // Trailers are dropped.
                     let Ok(bytes) = frame.into_data() else { continue };
                     let mut passed = this.read(bytes);
                     if this.is_complete() {
@@ -430,6 +436,7 @@ where
                         this.ended();
                         passed = this.release(passed);
                     } else if this.is_finishing() {
+                        // The last event is withheld until the slots are released, for the client's next request.
                         if this.slots.as_mut().is_some_and(|slots| slots.withhold(&passed)) {
                             continue;
                         }
@@ -441,6 +448,7 @@ where
                     return Poll::Ready(Some(Ok(Frame::data(passed))));
                 }
                 Poll::Ready(None) => return Poll::Ready(this.finish()),
+                // After the last event the response is complete, even if the connection fails.
                 Poll::Ready(Some(Err(_))) if this.is_finishing() => return Poll::Ready(this.finish()),
                 Poll::Pending if this.is_finishing() => {
                     ready!(this.slots.as_mut().map_or(Poll::Ready(()), |slots| slots.poll_grace(cx)));

@@ -97,6 +97,8 @@ impl Payer {
         repaid.map_or(*demand, |repaid| repaid.expected).while_queued(Capacity::of(self.caller.quotas()), mean_output)
     }
 
+    /// Repays the caller's due debts, and then reserves in its limits. If the request's overrun will be repaid, the
+    /// short windows reserve for its expected demand, and the long ones separately for its whole demand.
     async fn reserve(
         &self,
         demand: &Demand,
@@ -132,6 +134,7 @@ impl Payer {
             if repaid.is_some() && matches!(rejection.rejected.explanation, Some(BEHIND_OWN | BEHIND_OWN_BY_PROMPT)) {
                 rejection.rejected.explanation = Some(BEHIND_OWN_ESTIMATES);
             }
+            // The long windows have not been tried yet. If one of them is spent for longer, its rejection is reported.
             let denied = &rejection.rejected.denied;
             match long_limits.as_ref().map(|long| long.or_later(denied.clone(), |quota| least_of(alone, quota))) {
                 Some(later) if later != *denied => CallerRejection::new(self, *demand, later.into(), alone),
@@ -173,6 +176,7 @@ impl Payer {
         let capacity = Capacity::of(limits.quotas());
         let bound = demand.bound(capacity);
         let alone = demand.alone(capacity);
+        // A small bound is reserved in full, so it needs no turn. Older requests get the turn first.
         let may_estimate = !demand.is_strict && !capacity.is_small(bound);
         let has_turn = may_estimate && !ahead.wants_turn() && ticket.take_turn(limits.now());
         let claim = if has_turn { alone } else { bound };
@@ -189,6 +193,7 @@ impl Payer {
 
             let standing = *denied.denied.standing();
             let unit = standing.quota.unit();
+            // These rejections are passed on unchanged, because a smaller claim of tokens would not help.
             if unit == Unit::Requests || matches!(denied.denied, Denied::Unreachable { .. }) || !capacity.fits(alone) {
                 return Err(CallerRejection::new(self, *demand, denied.into(), claim));
             }
@@ -201,6 +206,7 @@ impl Payer {
             }
 
             let in_flight = ticket.in_flight().amount(unit);
+            // The request may fit if the caller's requests in flight on this pod refund all that they hold.
             let may_fit = standing.remaining().saturating_add(in_flight).saturating_sub(standing.debt) >= min;
             let is_behind_own = may_fit && (is_behind_older || in_flight > 0 || (may_estimate && !has_turn));
             let advice = if is_behind_older {

@@ -31,12 +31,14 @@ async fn repay_from(limit: &Caller, quota: Quota, ticket: &Ticket) -> Result<(),
         let now = limit.now();
         let Some(debt) = ticket.debts.find(|debt| debt.quota == quota && debt.due(now) > 0) else { return Ok(()) };
         let left = limit.standings().iter().map(Standing::remaining).fold(debt.due(now), u64::min);
+        // Claim at least 1, so that a spent window ends the loop with a rejection and its retry time.
         let amount = left.max(1);
         let claim = |amount| Claim::NOTHING.with(quota.unit(), amount);
 
         match limit.acquire_once(claim(amount)).await {
             // A concurrent request may have repaid some of the debt in the meantime.
             Ok(permit) => permit.settle_claim(claim(ticket.debts.repay(quota, amount, now))),
+            // Less is left than this pod had assumed, so try again with that.
             Err(denied) if (1..amount).contains(&denied.denied.standing().remaining()) => {}
             Err(denied) => return Err(denied),
         }
@@ -67,6 +69,7 @@ async fn repay_until_done(caller: Caller, quota: Quota, until: Timestamp, ticket
     // A debt that begins later has its own task.
     while left().is_some_and(|debt| debt.since == first.since) {
         let now = caller.now();
+        // A caller whose debt lasts this long loses its slow start for a while.
         if now.since(first.since) > span(quota) * tolerated {
             ticket.debts.suspend(quota, now.plus(span(quota) * suspended));
         }

@@ -164,6 +164,7 @@ impl Payer {
         later.iter().fold(rejected, |rejected, payer| payer.after_debts(rejected, demand))
     }
 
+    /// Postpones the retry until this caller's debts leave enough for the request.
     fn after_debts(&self, rejected: Rejected, demand: &Demand) -> Rejected {
         after_debts(rejected, &self.caller, |quota| {
             let alone = demand.alone(Capacity::of(self.caller.quotas()));

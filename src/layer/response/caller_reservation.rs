@@ -57,6 +57,8 @@ impl Part {
         wanted.zip_with(claim, u64::saturating_sub)
     }
 
+    /// Replaces the claim with `actual`. With a ticket, an excess in a sliding window or a bucket becomes a debt that
+    /// later slices repay.
     fn settle(self, actual: Claim, ticket: Option<&Ticket>) {
         match ticket {
             Some(ticket) => {
@@ -133,6 +135,7 @@ impl CallerReservation {
 
         let ticket = self.ticket.as_ref();
         match (self.part, self.repaid.zip(ticket)) {
+            // An observed limit would have rejected the request, so nothing was reserved.
             (Err((caller, _)), _) => caller.charge(actual),
             (Ok(part), None) => part.settle(actual, ticket),
             (Ok(part), Some((repaid, own))) => {

@@ -43,6 +43,7 @@ pub(super) struct Seen {
     pub(super) is_assumed_hit: bool,
 }
 
+/// Returns whether a quota's window is at most a minute. A caller's slow start applies only in those.
 pub(super) fn is_short(quota: Quota) -> bool {
     quota.window().duration() <= CALLER_HISTORY
 }
@@ -51,6 +52,7 @@ impl Repaid {
     /// Returns `None` if the request reserves its bound.
     pub(super) fn begin(payer: &Payer, demand: &Demand, ticket: &mut Ticket) -> Option<Box<Self>> {
         let overruns = payer.estimates.overruns();
+        // Without a runtime, no task could repay a debt.
         if demand.is_strict || ticket.runtime.is_none() || (demand.is_capped && overruns == Overruns::Prevent) {
             return None;
         }
@@ -92,6 +94,7 @@ impl Repaid {
         actual.zip_with(self.owed, u64::saturating_sub)
     }
 
+    /// Records a response in the caller's history. `known` is the usage that is not only guessed.
     fn learn(&self, demand: &Demand, known: Claim, seen: Seen, ticket: &Ticket) {
         let now = self.caller.now();
         if seen.is_assumed_hit {
@@ -109,6 +112,7 @@ impl Repaid {
         let is_informative = seen.is_reported || exceeds(known);
         let is_large =
             !Capacity::of(self.caller.quotas()).is_small(Claim::prompt_and_output(demand.likely_prompt(), 0));
+        // A large prompt that was read but never reported is recorded as a cache miss.
         let is_unreported = is_large && seen.was_read && seen.prompt.is_none() && !seen.is_reported;
         if !is_informative && !is_unreported {
             return;
@@ -129,6 +133,7 @@ impl Repaid {
             if is_unreported || exceeds(known) {
                 history.keep(now);
             }
+            // Only a complete response near its estimate is evidence for slow start.
             if seen.is_reported && output <= self.expected.output().saturating_mul(OVERRUN_FACTOR) {
                 history.responses.record(demand.choices, self.began, now);
             }

@@ -292,6 +292,7 @@ impl Settle for Charge {
         let began = open.began;
         let correction = open.background_id.take().map(|id| open.correction(id, spend.as_deref()));
 
+        // A request that is dropped before any of it was sent is refunded. It counts as cut, unless it had failed.
         let is_unsent = ending == Ending::Abandoned && !self.was_written();
         let (mut settlement, caller) =
             open.settle(&mut spend, &self.seen, if is_unsent { Ending::Unsent } else { ending });
@@ -354,6 +355,7 @@ impl Open {
         }
     }
 
+    /// Notes the windows that a background response is about to be charged to. Call it before settling.
     fn correction(&self, id: String, spend: Option<&Spend>) -> Correction {
         let (budgets, mut windows): (Vec<_>, Vec<_>) = spend.into_iter().flat_map(Spend::windows).unzip();
         windows.extend(self.callers.iter().flat_map(CallerReservation::windows));
@@ -363,6 +365,7 @@ impl Open {
     /// Replaces the prompt's part of the reservations of tokens by the tokens that the provider counts for it.
     fn settle_prompt(&mut self, prompt: u64, cached: u64) {
         let counted = prompt - self.meter.terms().cache_discount(cached);
+        // This is zero unless the provider counts tokens on arrival, and so never refunds them.
         let on_arrival = self.meter.counts().settled(self.estimate, Claim::tokens(0)).amount(Unit::Tokens);
         for caller in &mut self.callers {
             caller.settle_prompt(counted, on_arrival);
@@ -410,6 +413,7 @@ impl Open {
             }
         }
 
+        // There are no amounts if the request was not sent.
         let Some(Amounts { outcome, tokens, deployment, caller, dollars, shown, .. }) = amounts else {
             // The callers' and the budgets' reservations are refunded when they are dropped.
             drop(self.callers);
@@ -469,6 +473,7 @@ impl Open {
 
     /// Returns whether some of the callers' limits keep a history, and all of those take the prompt for a cache hit.
     fn may_assume_hit(&self) -> bool {
+        // The minimum is `None` without any history, and false if one of them expects no hit.
         self.callers.iter().filter_map(CallerReservation::may_assume_hit).min() == Some(true)
     }
 
@@ -492,11 +497,13 @@ impl Open {
     fn record_usage(&self, amounts: &Amounts, seen: &Observation, ending: Ending, has_budgets: bool) {
         let Some(usage) = amounts.usage else { return self.record_missing_usage(seen, ending, has_budgets) };
 
+        // With other accounting rules, the reservation is not comparable with the reported total.
         if self.meter.counts() == Counting::default() {
             self.observer.estimated(self.reserved, usage.total);
         }
 
         if usage.total > 0 {
+            // A maximum of 0 marks an API without output, such as embeddings, which says nothing about outputs.
             let output = (self.max_output != Some(0)).then(|| usage.completion.div_ceil(self.load.choices.max(1)));
             let prompt = amounts.deployment.amount(Unit::InputTokens);
             let windows = self.permit.as_ref().map_or(0.0, |permit| self.meter.windows_since(permit.reserved_at()));

@@ -57,6 +57,7 @@ impl ChargedWindow {
         match &self.account {
             Account::Caller(caller, start) => {
                 let difference = Claim::NOTHING.with(self.unit.unwrap_or(Unit::Tokens), charged.abs_diff(actual));
+                // The correction applies to the current window, so that must still be the one that was charged.
                 if caller.standings().iter().all(|standing| standing.window_start == *start) {
                     if actual < charged { caller.give_back(difference) } else { caller.charge(difference) }
                 }

@@ -42,6 +42,7 @@ impl ChoiceUsage {
         let follows_one_choice = self.unreported > 0 && ended == 1;
         let usage = if follows_one_choice { tally.usage() } else { None };
         let Some(usage) = usage else {
+            // The server sends running counts or a total, so no later report is added up.
             self.unreported = 0;
             return false;
         };

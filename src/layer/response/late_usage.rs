@@ -56,6 +56,8 @@ impl<B: Body<Data = Bytes> + Unpin + Send> Drop for LateUsage<B> {
         let Some(mut body) = self.0.take_if(|body| body.awaits_only_usage()) else { return };
         let Ok(runtime) = Handle::try_current() else { return };
 
+        // The client has left, and its next request must not wait for this task. The upstream request is still open,
+        // so it keeps the deployment's slot.
         body.release_caller_slots();
         runtime.spawn(async move {
             let rest = async { while let Some(Ok(_)) = body.frame().await {} };

@@ -113,6 +113,7 @@ impl Events {
         if bytes.is_empty() { passed } else { [passed, self.push_short(bytes, keep)].concat().into() }
     }
 
+    /// Does [`Self::push`] while no long event is in progress. An unfinished event is buffered, or becomes a long one.
     fn push_short(&mut self, mut bytes: Bytes, mut keep: impl FnMut(&[u8]) -> bool) -> Bytes {
         let mut next = None;
         // Most chunks consist of complete events that are all forwarded, and are not copied.
@@ -131,6 +132,7 @@ impl Events {
         let mut rest = None::<Vec<u8>>;
         let mut start = 0;
         if seen == 0 {
+            // The LF of a CRLF that was split between chunks is forwarded only if its event was.
             if let (Some(passed), Some(first)) = (self.pending_lf, bytes.first()) {
                 self.pending_lf = None;
                 if *first == b'\n' {
@@ -144,6 +146,7 @@ impl Events {
         while let Some(end) = next {
             let event = &bytes[start..end];
             let data = data(event);
+            // An event without data, such as a comment, is always forwarded.
             let passes = data.is_empty() || keep(&data);
             match &mut rest {
                 Some(rest) if passes => rest.extend_from_slice(event),

@@ -36,6 +36,7 @@ where
                 match blocked.owner() {
                     Some(Owner::Caller(labels)) => metrics.refused_to(&labels.each, &labels.who),
                     Some(_) => metrics.refused(id, "budget"),
+                    // A rejection without an owner is for a missing price.
                     _ => metrics.refused(id, "not_priced"),
                 }
                 blocked.refusal(model)

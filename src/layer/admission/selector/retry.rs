@@ -57,6 +57,7 @@ pub(super) fn correct(denied: &mut Denied, deployment: &Deployment, handle: &Han
                 let needed = queued.amount(unit).saturating_add(limit.debt).saturating_add(outlook.claim.amount(unit));
                 available.checked_sub(needed)
             };
+            // If the expected refunds make room in every limit, the client can retry as soon as they are due.
             if outlook.back.amount(unit) > 0
                 && handle.recent_usage().iter().chain([standing]).all(|limit| left(limit).is_some())
             {
@@ -89,6 +90,7 @@ pub(super) fn turn_after_stop(deployment: &Deployment, reserver: &Reserver<'_>) 
     };
 
     // The other pods are assumed to have queues of the same length.
+    // A round is one slice of a quota, or one use of every slot.
     let rounds = |unit, per_round: u64| queued.amount(unit) as f64 * handle.pods() as f64 / per_round.max(1) as f64;
     let for_quota = handle.recent_usage().into_iter().filter_map(|standing| {
         let unit = standing.quota.unit();

@@ -20,6 +20,7 @@ struct FileTokens {
 }
 
 impl Meter {
+    /// Sizes a prompt from this deployment's history. A density is the tokens per unit of size of one kind of content.
     pub(super) fn prompt(&self, prompts: &Prompts) -> PromptTokens {
         let bound = self.prompt_bound(prompts);
         let sizes = self.sizes(prompts);
@@ -34,6 +35,7 @@ impl Meter {
         let uncached = if is_discounted { self.history.parts().of_uncached_text(self.parts(prompts)) } else { 0 };
 
         let lower_unseen = lower(&sizes, Kind::Unseen, unseen);
+        // A provider that counts on arrival refunds nothing, so a guess takes at most 5% of the limit there.
         let guessed = files.guessed.saturating_add(lower_unseen).min(capacity / SMALL_REQUEST_DIVISOR);
 
         // Content stored at the upstream has no true bound, so its learned size applies to small requests too.

@@ -27,6 +27,7 @@ pub(in crate::layer) struct Sizing<'a> {
 }
 
 impl<'a> Sizing<'a> {
+    /// Counts the request as waiting in slow start, until the result is dropped.
     pub(in crate::layer) fn new(meter: &'a Meter, call: &'a Call, prompts: &'a Prompts, class: usize) -> Self {
         let ahead = meter.slow_start.waiting.fetch_add(call.choices, Ordering::Relaxed);
         Self { meter, call, prompts, class, ahead, ticket: OnceLock::new() }
@@ -34,11 +35,13 @@ impl<'a> Sizing<'a> {
 
     /// Returns what the request must reserve, given its estimate.
     pub(in crate::layer) fn claim(&self, estimate: Claim) -> Claim {
+        // A pod's only request must not depend on a surcharge. It gets one through `preferred_claim`, if there is room.
         let others = self.others();
         let claim = if others == 0 { estimate } else { self.surcharged(estimate, others).unwrap_or(estimate) };
         self.with_hold(claim)
     }
 
+    /// Adds the `max_tokens` that some providers hold in their input limits.
     fn with_hold(&self, claim: Claim) -> Claim {
         if self.prompts.are_only_counted() {
             return claim;
@@ -55,6 +58,7 @@ impl<'a> Sizing<'a> {
 
     /// Returns the number of requests that are in flight, or may be admitted before this one in its class.
     fn others(&self) -> u64 {
+        // The count includes this request's own choices.
         let waiting = self.meter.slow_start.waiting.load(Ordering::Relaxed).wrapping_sub(self.call.choices);
         let behind = if waiting == 0 { 0 } else { self.meter.slow_start.not_ahead_of(self.class, self.ticket.get()) };
         self.meter.flight.sum().choices.saturating_add(waiting.saturating_sub(behind).min(self.ahead))
@@ -91,13 +95,15 @@ impl<'a> Sizing<'a> {
         }
     }
 
+    /// Returns the estimate of a queued request, which allows for the longer responses that are still in flight.
     fn queued_estimate(&self) -> Claim {
         let Self { meter, call, prompts, .. } = *self;
         let long_output = meter.history.long_output_behind(meter.flight.sum().choices, meter.assumed_max_tokens());
         meter.claim_by(call, prompts, long_output)
     }
 
-    /// Returns the latest usage estimate of a request that does not fit now.
+    /// Returns the latest usage estimate of a request that does not fit now. The first call adds the request to slow
+    /// start's queue.
     pub(in crate::layer) fn outlook(&self) -> UsageEstimate {
         let Self { meter, call, .. } = *self;
         self.ticket.get_or_init(|| meter.slow_start.enqueue(self.class));
@@ -122,6 +128,7 @@ impl<'a> Sizing<'a> {
         }
     }
 
+    /// Returns whether enough responses have ended recently for the request to need no surcharge beside these `others`.
     fn is_proven(&self, others: u64) -> bool {
         self.meter.slow_start.proves(others, self.meter.now())
     }
