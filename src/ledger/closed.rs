@@ -46,7 +46,8 @@ impl Ledger {
         lasting.map(|finding| finding.latest.clone()).collect()
     }
 
-    /// Logs each problem once. The first check leaves peers time to report their quota to a new replica.
+    /// Logs each problem once. The first check leaves peers time to report their quota to a new replica. The first call
+    /// after the join also opens the windows that the previous process has used, so that they are reported too.
     pub(super) fn note_closed(&mut self, now: Timestamp) {
         let log = &mut self.closed_log;
         let has_joined = self.fleet.roster.first().is_some();
@@ -70,6 +71,7 @@ impl Ledger {
             }
         }
 
+        // A finding that this check does not repeat is dropped. A departing replica keeps none.
         let mut before = std::mem::take(&mut log.findings);
         if self.fleet.roster.end().is_some() {
             return;
@@ -87,6 +89,7 @@ impl Ledger {
             }
 
             let limit = &finding.latest.limit;
+            // A limit that has been logged as closed needs no second line about its unusable part.
             let is_closed = log.logged.range((limit.clone(), now)..=(limit.clone(), Timestamp::NEVER)).next().is_some();
             let is_logged = finding.logged.as_ref() == Some(&finding.latest.cause);
             if finding.checks_of_cause >= CHECKS && !is_closed && !is_logged {

@@ -75,6 +75,8 @@ impl Ledger {
         // a restarted process does not take the same shares again.
         self.deployments.store_frozen(&mut self.fleet, fleet.frozen(), now);
 
+        // A peer whose release lacks per-caller limits takes no share, and is left out. One whose release is not known
+        // yet is counted, but not contacted.
         fleet.set_contacts(
             |id| match self.mailbox.is_supported_by(id) {
                 Some(false) => None,
@@ -133,6 +135,7 @@ impl Ledger {
             };
 
             let oldest = self.mailbox.current_starts(now).min().unwrap_or(now);
+            // A start of zero takes the snapshot without fixing the members of any further window.
             let fleet = self.snapshot(Timestamp::ZERO, now);
             self.mailbox.leave(fleet.leave_to(target, oldest));
         }
@@ -154,6 +157,7 @@ impl Ledger {
     /// peer, and announces that to the fleet.
     pub(crate) fn receive_assignment(&mut self, from: ReplicaId, seat: Arc<Seat>) {
         let me = self.fleet.roster.me();
+        // This replica's own handoff never changes once it is decided, so it could not pass on a later assignment.
         if self.mailbox.leaving().is_none() && self.mailbox.receive_seat(from, Arc::clone(&seat)) {
             self.mailbox.postpone_handoff(self.fleet.time.now.plus(HANDOFF_TIME));
             self.mailbox.set_handoff_target(seat.replica, me);
@@ -176,6 +180,7 @@ impl Ledger {
         }
     }
 
+    /// Returns the departed replicas whose shares of per-caller limits were handed to this one.
     fn takeovers(&self) -> Vec<ReplicaId> {
         self.mailbox.seats().values().flat_map(BTreeMap::values).map(|seat| seat.replica).collect()
     }

@@ -151,6 +151,7 @@ impl Ledger {
 
     /// Returns the status without the limits, of which there may be thousands. Health probes use this.
     pub fn status_without_limits(&self, now: Timestamp) -> Status {
+        // Keep the raw reading, because a step back of the clock shows only in its distance from the ledger's time.
         let clock = now;
         let now = self.fleet.time.now.max(now);
         let endpoint = self.fleet.roster.endpoint();
@@ -247,6 +248,7 @@ impl Ledger {
         let behind = self.fleet.time.behind(clock);
         blocked.extend((behind > 2 * EPSILON).then(|| Blocked::clock_stepped_back(self.fleet.roster.me(), behind)));
 
+        // `who` is a replica id or an address. If that pod is evidently running, replace the advice about dead pods.
         for block in &mut blocked {
             if ReplicaId::parse(&block.who).is_some_and(|id| self.fleet.is_heard_by_peer(id, self.fleet.time.now)) {
                 block.add_heard_by_peer();
@@ -411,6 +413,7 @@ impl Ledger {
         self.deployments.limits.numbers().filter(|limit| self.deployments.limits[*limit].configured)
     }
 
+    /// Returns the status of one limit, and moves its entry out of `mismatches`.
     fn limit_status(
         &self,
         number: LimitNo,

@@ -16,7 +16,7 @@ const EAGER_TRIES: u32 = 20;
 
 impl Fleet {
     /// Sends the member list to peers that have not acknowledged its latest changes, and to addresses whose reply is
-    /// needed to join.
+    /// needed to join. Also renews the budget of entries for this tick.
     pub(crate) fn announce(&mut self, now: Timestamp) {
         if !self.attached {
             return;

@@ -75,6 +75,7 @@ impl Peers {
     /// Updates a peer's state from the header of a frame that it sent.
     pub(crate) fn handle_contact(&mut self, contact: Contact, time: Time) {
         let Time { now, clock, .. } = time;
+        // Senders need not be on the roster, so its size limit does not bound this map.
         if !self.by_id.contains_key(&contact.from) && self.by_id.len() >= MAX_MEMBERS {
             let stalest = self.by_id.iter().min_by_key(|(_, peer)| peer.last_seen).map(|(id, _)| *id);
             if let Some(id) = stalest {
@@ -150,9 +151,10 @@ impl Peers {
 
     /// Compares this clock and those of all reachable peers that are not `gone` with their median. Returns this clock's
     /// offset from the median in milliseconds. `None` if there are fewer than two peers, because it is then impossible
-    /// to tell which clock is wrong.
+    /// to tell which clock is wrong. Also updates `clocks_off`.
     pub(crate) fn compare_clocks(&mut self, time: Time, gone: impl Fn(ReplicaId) -> bool) -> Option<i64> {
         let fresh = self.by_id.iter().filter(|(id, _)| self.is_reachable(**id, time.now, time) && !gone(**id));
+        // The added 0 is this replica's own clock.
         let mut skews: Vec<i64> = fresh.map(|(_, peer)| peer.skew_ms).chain([0]).collect();
         skews.sort_unstable();
 

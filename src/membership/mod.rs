@@ -90,6 +90,7 @@ impl Fleet {
 
     /// Returns whether a member has been silent for so long that clients should not count on its return.
     pub(crate) fn has_lost_peer(&self, now: Timestamp) -> bool {
+        // A peer that has never sent a frame has been silent since its start.
         let last_seen = |id: ReplicaId| self.peers.get(id).map_or(id.started(), |peer| peer.last_seen);
         self.roster.peers().any(|(id, _)| now.since(last_seen(id)) >= liveness::UNREACHABLE_AFTER)
     }

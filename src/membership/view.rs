@@ -45,6 +45,7 @@ impl Fleet {
             hash.write(&id.bits().to_le_bytes());
             hash.finish()
         });
+        // A sum does not depend on the order. The lowest bit is set because 0 is sent for members that are not settled.
         Some(hashes.fold(0, u64::wrapping_add) | 1)
     }
 

@@ -112,6 +112,7 @@ impl SilenceMessage {
     /// Returns `None` for a malformed or unknown message. Subjects beyond [`MAX_SUBJECTS`] are ignored.
     pub(crate) fn decode(mut bytes: &[u8]) -> Option<Self> {
         let numbers = std::iter::from_fn(|| (!bytes.is_empty()).then(|| take_number(&mut bytes)));
+        // The longest message is a reply: its kind, and six numbers for each subject.
         let numbers: Vec<u64> = numbers.take(1 + 6 * MAX_SUBJECTS).collect::<Option<_>>()?;
 
         let time = Timestamp::from_unix_ms;

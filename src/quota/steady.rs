@@ -21,6 +21,7 @@ pub(crate) struct SteadyClock {
 impl SteadyClock {
     /// Records a reading, and returns the steady time.
     pub(crate) fn advance(&mut self, wall: Timestamp) -> Timestamp {
+        // After a step back, raise the offset so that the steady time continues from where it was.
         if self.steady.since(wall.plus(self.offset)) >= MIN_STEP {
             self.offset = self.steady.since(wall);
         }

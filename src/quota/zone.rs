@@ -179,6 +179,7 @@ impl Zone {
 
     /// Returns the start of a local day in Unix seconds. No earlier instant has this local date or a later one.
     fn start_of(&self, number: i64) -> i64 {
+        // `late` is midnight in standard time, and `early` is midnight in daylight saving time.
         let late = number * DAY - i64::from(self.standard);
         let Some(daylight) = self.daylight else { return late };
         let early = number * DAY - i64::from(daylight.offset);
@@ -219,6 +220,7 @@ impl Zone {
 
         let (start, end) = rule.split_first_chunk()?;
         let zone = Self::new(standard, offset, Change::from_bytes(*start)?, Change::from_bytes(end.try_into().ok()?)?);
+        // `new` swaps offsets that are in the wrong order, so this rejects bytes that are not in canonical form.
         zone.ok().filter(|zone| zone.to_bytes() == *bytes)
     }
 }
@@ -246,6 +248,7 @@ impl Change {
         // 1970-01-01 was a Thursday.
         let to_weekday = (i64::from(self.weekday) - 4 - first).rem_euclid(7);
         let mut day = first + to_weekday + (i64::from(self.week) - 1) * 7;
+        // Week 5 stands for the last one, which is the fourth in some months.
         if day >= next_month {
             day -= 7;
         }

@@ -82,6 +82,7 @@ impl Counter {
     /// skipped.
     #[inline]
     pub(crate) fn windows(&self, at: Timestamp, edge: BoundaryGuard) -> impl Iterator<Item = u64> + Clone + use<> {
+        // `unguarded_ms` is nonzero only for a token bucket, which needs no boundary guard.
         let edge = if self.unguarded_ms == 0 { edge } else { BoundaryGuard::default() };
         let arrivals = arrivals(&self.ring, at, edge);
         both(arrivals.map(|(earliest, latest)| [earliest, latest].map(|at| self.position_at(at.unix_ms(), 0).0)))
@@ -106,6 +107,8 @@ pub(crate) fn windows(
 #[inline]
 fn arrivals(ring: &WalletRing, at: Timestamp, edge: BoundaryGuard) -> Option<(Timestamp, Timestamp)> {
     let in_force = |at| Some(at).filter(|at| ring.is_in_force(*at));
+    // An arrival time at which the quota is not in force falls back to `at`. Just before the quota takes effect, only
+    // the late arrival counts.
     let now = in_force(at);
     let latest = in_force(at.plus(Duration::from_millis(edge.late_ms))).or(now)?;
     let earliest = now.and_then(|_| in_force(at.minus(Duration::from_millis(edge.early_ms))));

@@ -68,6 +68,7 @@ fn heavy(counts: &[u64], used: u64, asked: u64) -> u64 {
         return 0; // All demand was served, or there is only one caller.
     }
 
+    // Apply the class's served fraction to this row's total, to get the amount that its counters compete for.
     let served = (u128::from(all) * u128::from(used) / u128::from(asked)) as u64;
     let level = level(counts, served);
     let heavy = counts.iter().enumerate().filter(|(_, count)| {

@@ -139,6 +139,7 @@ impl WalletRing {
 
     pub(crate) fn close(&self, number: u64) {
         let cell = self.cell(number);
+        // The next window's number never maps to this cell, so every later operation on it fails to match.
         cell.spendable.reopen(number + 1, 0);
         cell.refunded.reopen(number + 1, 0);
     }

@@ -198,6 +198,7 @@ impl Wallets {
     pub(crate) fn pay_debts(&self, number: u64) {
         if self.has_classes() {
             for class in self.classes() {
+                // Topping a wallet up to 0 covers exactly its debt.
                 self.gather(number, class, 0, |_| 0);
             }
         }

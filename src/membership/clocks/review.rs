@@ -52,6 +52,7 @@ impl Fleet {
             support = (step_ms != 0).then(|| rule::support(step_ms, &heard, peers));
         }
 
+        // The median covers only reachable peers, so it misses those whose frames are dropped for their send time.
         let with_dropped = if self.clocks.dropped.is_empty() { None } else { from_majority };
         self.roster.handle_clock(with_dropped.or(from_median));
         self.clocks.is_outvoted = from_majority.is_some() && self.roster.is_clock_off();

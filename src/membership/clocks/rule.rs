@@ -55,6 +55,7 @@ impl Timekeeper {
         }
         self.step = step;
 
+        // Adopt the clock as the time: at once within the tolerance, and otherwise after the step's probation.
         if agree(step, 0) || (can_follow(step) && self.has_step_lasted(reading.uptime)) {
             *self = Self::starting(reading);
         }
@@ -82,6 +83,8 @@ impl Timekeeper {
         self.extension += added;
     }
 
+    /// Applies the peers' view of the pending step. Opposition blocks the step, and restarts its probation if it has
+    /// lasted. A peer that already uses the new time ends the probation, if the step can be followed.
     fn handle_support(&mut self, support: Support, uptime: i64) {
         if support == Support::Opposed {
             self.opposed_since.get_or_insert(uptime);
@@ -137,6 +140,7 @@ pub(crate) enum Support {
 
 /// Judges a step of our clock. `peers` also counts the members that are not heard.
 pub(super) fn support(step: i64, heard: &[PeerClock], peers: usize) -> Support {
+    // After a small step, an offset can be within the tolerance of both the old and the new time. The nearer counts.
     let is_new = |offset: i64| agree(offset, step) && offset.abs_diff(step) < offset.unsigned_abs();
     let using = heard.iter().filter(|peer| is_new(peer.skew)).count();
     if using * 2 > peers {
@@ -154,6 +158,7 @@ pub(super) fn support(step: i64, heard: &[PeerClock], peers: usize) -> Support {
 /// zero for a replica with the median time, so a fleet always has one that is not off.
 pub(super) fn offset_from_majority(heard: &[PeerClock], peers: usize) -> i64 {
     let mut skews = Vec::from_iter(heard.iter().map(|peer| peer.skew));
+    // This replica and the members that are not heard count as having our time.
     skews.resize(peers + 1, 0);
     skews.sort_unstable();
     0.clamp(skews[peers / 2], skews[peers.div_ceil(2)]).saturating_neg()

@@ -68,6 +68,7 @@ impl Roster {
             *latest = (entry.echo, *id).max(*latest);
         }
 
+        // A replica whose id is later than this, even allowing for both clocks, has taken the address from this one.
         let latest_predecessor = self.me.started().plus(EPSILON * 2);
         for (id, entry) in &mut self.members {
             let address = entry.endpoint.addr;

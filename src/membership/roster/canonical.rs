@@ -18,6 +18,7 @@ impl Roster {
     /// A model checker can then treat rosters that differ only in that state as one.
     #[must_use]
     pub fn canonical(&self) -> Self {
+        // The state of the join protocol still matters while a reply is missing or a sponsor's lease is running.
         let joined = self.first.is_some()
             && self.given_up_ids.is_empty()
             && self.placeholders.is_empty()

@@ -12,6 +12,7 @@ impl Roster {
     /// With `first_window: admit`, the first replica to join takes the running windows for unused, even if some address
     /// is silent. A state file, or a pod that has ended, shows that they are not.
     pub(crate) fn coverage_at_join(&self, now: Timestamp) -> Coverage {
+        // This replica is the first to join if no peer has joined, and each has acknowledged it or is gone.
         let is_first = self.members.values().all(|entry| entry.first.is_none() && entry.ack.or(entry.gone).is_some());
         if self.settings.first_window != FirstWindow::Admit || !is_first {
             return Coverage::since(self.first.unwrap_or(Timestamp::NEVER).max(now));
@@ -29,6 +30,8 @@ impl Roster {
         }
 
         let mut older = self.members.iter().take_while(|(id, _)| is_older(**id));
+        // If a replica has not reported its first window, it may have had shares if it is gone or known only from
+        // peers.
         older.any(|(_, entry)| match entry.first {
             Some(first) => first < coverage.founded,
             None => entry.gone.is_some() || !entry.self_described,

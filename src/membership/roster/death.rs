@@ -174,7 +174,7 @@ impl Roster {
         if self.own_gone.is_none_or(|known| gone < known) {
             if self.own_gone.is_none() {
                 self.notes.push(RosterNote::DeclaredGone);
-                // No notice is sent to a dead replica.
+                // A dead replica gets no notice of the windows that it was skipped in, so assume the earliest possible.
                 let skipped_since = match self.lost_pods() {
                     LostPods::Keep => None,
                     LostPods::Reclaim => Some(gone.minus(self.settings.absent_for).minus(MAX_LEAD + EPSILON * 2)),
@@ -221,6 +221,8 @@ impl Roster {
         })
     }
 
+    /// Removes the departed replicas and dismissed addresses that no window of up to `longest` still needs. Raises the
+    /// watermark past the removed replicas, so that a peer's stale roster does not add them again.
     pub(crate) fn forget_gone(&mut self, longest: Duration, now: Timestamp) {
         self.placeholders.retain(|_, placeholder| placeholder.gone.is_none_or(|gone| gone.plus(longest) > now));
         let keep = longest + REMEMBER_GONE;

@@ -165,6 +165,7 @@ impl Roster {
 
         // Use a set, because up to a thousand addresses are looked up in it.
         let addresses = &BTreeSet::from_iter(addresses.iter().copied());
+        // While a site is silent, its name may omit running pods. `handle_names` then tracks absence site by site.
         let absence_counts = self.reaches_every_site(now);
         if !addresses.contains(&self.endpoint.addr) {
             // To join, this replica needs a discovery response from after it registered. One that lacks its own address
@@ -327,6 +328,8 @@ impl Roster {
             && entry.alive_after_lookup
             && let Some(mut placeholder) = self.placeholders.remove(&entry.endpoint.addr)
         {
+            // The address and the replica are one pod, so the replica stays out of the windows that skipped the
+            // address.
             if entry.watch.skipped.last().is_none() {
                 placeholder.watch.end(entry.floor.min(entry.counted_from));
                 entry.watch.skipped = placeholder.watch.skipped;
@@ -349,6 +352,8 @@ impl Roster {
         self.update_given_up();
     }
 
+    /// Joins the fleet by setting `first`, unless a reply is still awaited. A replica that joins without some replies
+    /// records whom it gave up on. One that discovery does not list yet begins a lease from its sponsors.
     pub(super) fn join(&mut self, running: Timestamp, now: Timestamp) {
         if self.first.is_some() || self.retired {
             return;
@@ -358,12 +363,14 @@ impl Roster {
         }
 
         let RosterSettings { on_silence, patience, .. } = self.settings;
+        // With `on_silence: closed`, the wait for a reply never times out.
         let waits = |asked: Timestamp| on_silence != OnSilence::FairShare || now.since(asked) < patience;
         let missing = self.members.iter().filter(|(_, entry)| entry.ack.is_none() && entry.gone.is_none());
         if missing.clone().any(|(_, entry)| waits(entry.awaited_since) && !self.is_overdue(&entry.watch, now)) {
             return;
         }
 
+        // Only a lookup that lists this replica, or a sponsor's roster, names every replica that may have a share.
         let sponsored = self.sponsored_from();
         if !self.has_looked() && sponsored.is_none() {
             return;
@@ -412,6 +419,7 @@ impl Roster {
             self.floor
         };
 
+        // Dismissed addresses still count in the windows before their `gone` time, and silent ones until they reply.
         self.placeholders.retain(|address, placeholder| placeholder.gone.is_some() || silent.contains(address));
         let first = earliest.max(self.known_frozen());
         self.first = Some(first);
@@ -420,7 +428,8 @@ impl Roster {
         self.changed();
     }
 
-    /// Returns the earliest window start that no known replica, state file or promise rules out for this one.
+    /// Returns the earliest window start that is not ruled out for this replica by a known one, by a state file, or by
+    /// what it has already announced to its peers (`min_first`).
     pub(super) fn known_frozen(&self) -> Timestamp {
         let dismissed = self.placeholders.values().filter_map(|placeholder| placeholder.gone);
         let known = self.members.values().flat_map(|entry| [entry.ack, entry.gone]).flatten().chain(dismissed);

@@ -83,6 +83,8 @@ impl Roster {
         }
         replicas += self.sharing_addresses_in(start);
 
+        // A member that has not replied may not count this replica, so the two could both claim the remainder. Without
+        // a rank, this replica takes the smallest share.
         let is_skipped = |id| self.members.get(id).is_some_and(|entry| entry.watch.skipped.contains(start));
         let ranked = self
             .placeholders
@@ -101,6 +103,7 @@ impl Roster {
     /// Estimates the fraction of a window that some replicas are entitled to. With `may_resume`, each is assumed to have
     /// a predecessor's state file.
     pub(crate) fn fraction_of(&self, replicas: &[ReplicaId], start: Timestamp, may_resume: bool) -> f64 {
+        // `members` has no entry for this replica, so the fallback is its own first window.
         let first = |id: &ReplicaId| self.members.get(id).map_or(self.first, |entry| entry.first);
         let is_entitled = |id: &ReplicaId| first(id).is_some_and(|first| first <= start);
         let entitled = replicas.iter().filter(|id| may_resume || is_entitled(id)).count();

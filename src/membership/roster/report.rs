@@ -208,6 +208,7 @@ impl Blocked {
         unechoed: Duration,
         directory: Directory,
     ) -> Self {
+        // `unheard` is the time since its last frame, and `unechoed` the age of our latest frame that it has confirmed.
         let what = if unheard >= unechoed.min(Duration::from_secs(1)) {
             format!("has not been heard for {} s", unheard.as_secs())
         } else {

@@ -35,6 +35,8 @@ impl Roster {
             .is_some_and(|entry| entry.gone.is_none() && (entry.ack.is_none() || !self.is_read_by(entry)))
     }
 
+    /// Returns whether a peer has all of our roster. An equal digest proves that for the other members' entries, but
+    /// changes to this replica's own state must still be acknowledged.
     fn is_read_by(&self, entry: &Entry) -> bool {
         entry.acked_revision >= self.revision
             || (entry.acked_revision >= self.own_revision && entry.digest_revision >= self.revision)
@@ -213,7 +215,8 @@ impl Roster {
         answer
     }
 
-    /// Builds a message from `members`, which must be sorted by id, plus this replica's own entry.
+    /// Builds a message from `members`, which must be sorted by id, plus this replica's own entry. A `revision` of 0 is
+    /// for an excerpt, which the receiver merges without counting any revision as read.
     fn build_message(&self, revision: u64, mut members: Vec<Member>) -> Arc<RosterMessage> {
         let me = Member {
             id: self.me,

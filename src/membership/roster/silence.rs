@@ -64,6 +64,7 @@ impl Roster {
         let is_quiet = |watch: &Watch| watch.unheard >= self.silence.ask_after();
         let quiet: Vec<Subject> =
             self.watches().filter(|(_, watch)| is_quiet(watch)).map(|(subject, _)| subject).collect();
+        // Each tick takes the next chunk and the next peer. `turn` returns `None` if there is none to choose from.
         let turn = |count: usize| self.silence.ticks.checked_rem(count);
         let subjects = quiet.chunks(MAX_SUBJECTS).nth(turn(quiet.len().div_ceil(MAX_SUBJECTS))?)?;
 
@@ -101,7 +102,8 @@ impl Roster {
         None
     }
 
-    /// Returns what to reply about a member, or `None` to leave it out.
+    /// Returns what to reply about a member, or `None` to leave it out. `Some(None)` reports that this replica does not
+    /// count the address, which lets the peer write it off.
     fn report(&self, subject: Subject, now: Timestamp) -> Option<Option<Observation>> {
         let watch = match subject {
             Subject::Replica(id) => &self.members.get(&id).filter(|entry| entry.gone.is_none())?.watch,
@@ -116,9 +118,13 @@ impl Roster {
                 }
             }
         };
+        // After undecodable frames a process is assumed to run there, so its silence must not be reported.
         (now >= watch.runs_until).then_some(Some(watch.seen))
     }
 
+    /// Merges a peer's observation of a member, unless it is further in the future than clock skew explains. `None`
+    /// means that the peer does not count the address, which is then written off if this replica has not heard it
+    /// either.
     fn merge_report(&mut self, subject: Subject, theirs: Option<Observation>, now: Timestamp) {
         let own_wait = self.silence.own_wait();
         let Some((_, watch)) = self.watches_mut().find(|(watched, _)| *watched == subject) else { return };
@@ -206,6 +212,7 @@ impl Roster {
         }
     }
 
+    /// Dismisses an address, but keeps contacting it while it is listed, because a pod may still be running there.
     pub(super) fn write_off(&mut self, address: SocketAddr, now: Timestamp) {
         if self.dismiss(address, now) {
             self.silence.written_off.insert(address);
@@ -223,6 +230,7 @@ impl Roster {
         is_due.then_some(&self.silence.written_off).into_iter().flatten().copied()
     }
 
+    /// Returns whether the roster has a replica at this address, even one that is gone.
     pub(super) fn has_known(&self, address: SocketAddr) -> bool {
         self.members.values().any(|entry| entry.endpoint.addr == address)
     }

@@ -32,11 +32,14 @@ impl Roster {
         let live: BTreeSet<SocketAddr> = live.chain(self.unresolved()).collect();
         let mut earlier = std::mem::take(&mut self.sites.all).into_iter();
         for answer in answers {
+            // A site keeps the addresses of its live members, because its name may fail or be empty for a while.
             let mut addresses = earlier.next().map(|site| &site.addresses & &live).unwrap_or_default();
             addresses.extend(&answer.listed);
             self.sites.all.push(Site { answer, addresses });
         }
 
+        // While a site is silent, `apply_listing` tracks no absence. Do that here for the members of the other sites,
+        // by treating every other address as listed.
         if !self.reaches_every_site(now) {
             let silent: BTreeSet<SocketAddr> =
                 self.silent_sites(now).flat_map(|site| &site.addresses).copied().collect();
@@ -61,6 +64,8 @@ impl Roster {
         }
 
         let absent = self.members.iter().filter(|(_, entry)| entry.gone.is_none() && entry.absent_since.is_some());
+        // A site is identified by an address that its name lists. That rotates, because a peer may not know all of
+        // them.
         let pairs = absent.filter_map(|(id, entry)| {
             let sites = self.sites.all.iter().filter(|site| site.addresses.contains(&entry.endpoint.addr));
             let listed = &sites.min_by_key(|site| site.addresses.len())?.answer.listed;

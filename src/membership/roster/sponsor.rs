@@ -85,6 +85,7 @@ impl Roster {
     /// Records whether the sender of a roster message can be our sponsor, a running member through which we join before
     /// DNS lists us. Also records which replicas it reports gone. `sender` is the sender's own entry in the message.
     pub(super) fn record_sponsor(&mut self, message: &RosterMessage, sender: &Member) {
+        // `sender.counts` is zero while the sender has not joined.
         if self.first.is_some() || !self.accepts_sponsors() || sender.counts == Timestamp::ZERO {
             return;
         }
@@ -167,6 +168,7 @@ impl Roster {
                 self.join_again();
             }
         } else if !self.lease_sponsors().any(|entry| entry.alive_after_lookup) {
+            // No sponsor has replied since discovery listed this replica, so the lease lasts until `patience` ends.
             if now.since(echo.max(self.started)) < self.settings.patience {
                 return;
             }
@@ -182,6 +184,7 @@ impl Roster {
     /// Undoes a join that was made through a running member, and starts over like a replica that has not read discovery
     /// yet.
     fn join_again(&mut self) {
+        // If this replica has already taken a share, peers must keep counting it from its earlier first window on.
         self.held_from = self.held_from.or(self.first.filter(|first| self.has_frozen(*first)));
         self.min_first = self.first.take().unwrap_or(self.min_first);
         self.first_lookup = None;

@@ -20,6 +20,7 @@ impl Zone {
     pub fn parse_posix(text: &str) -> Result<Self, ZoneError> {
         let mut text = Cursor { text, at: 0 };
         text.name()?;
+        // POSIX counts offsets west of UTC, and a zone stores them east of it.
         let standard = -text.offset()?;
         if text.rest().is_empty() {
             return Self::offset(standard);
@@ -28,6 +29,7 @@ impl Zone {
         text.name()?;
         let offset = match text.rest().chars().next() {
             None => return Err(ZoneError::NoRule),
+            // Without an offset of its own, daylight saving time is one hour ahead.
             Some(',') => standard.saturating_add(3_600),
             Some(_) => -text.offset()?,
         };
@@ -137,6 +139,7 @@ impl<'a> Cursor<'a> {
         Ok(if is_negative { -seconds } else { seconds })
     }
 
+    /// Reads the separator `before` and a number of up to two digits. An error points at the separator.
     fn part(
         &mut self,
         before: char,
@@ -151,6 +154,7 @@ impl<'a> Cursor<'a> {
         })
     }
 
+    /// Reads a number of at most `digits` digits that lies in `range`. An error points at its first digit.
     fn number(
         &mut self,
         digits: usize,
