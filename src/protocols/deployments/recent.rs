@@ -17,6 +17,7 @@ pub(crate) struct RecentUsage(BTreeMap<Key, VecDeque<(Window, u64)>>);
 
 impl RecentUsage {
     pub(crate) fn record(&mut self, key: Key, window: Window, used: u64, now: Timestamp) {
+        // Only a new quota grows the map, so that is when quotas without a recent window are dropped.
         if !self.0.contains_key(&key) {
             self.0.retain(|_, windows| windows.back().is_some_and(|(last, _)| is_recent(*last, now)));
         }

@@ -50,6 +50,8 @@ impl Classes {
         }
 
         for class in classes {
+            // A class keeps its number. A new one takes that of a removed class that nothing refers to, or else a new
+            // number. If the table is full, it replaces the last entry.
             let index = self.0.iter().position(|known| known.name == class.name);
             let index = index.or_else(|| {
                 (1..self.0.len()).find(|index| {

@@ -42,6 +42,7 @@ impl Limits {
         last.map(|account| account.given()).sum()
     }
 
+    /// Returns the old and the new quota that are both enforced during part of this window, if `key` is one of them.
     fn overlap(&self, key: KeyNo, window: Window) -> Option<Overlap> {
         let limit = &self.all[self.keys[key].limit];
         let unit = self.keys[key].key.quota.unit();
@@ -62,6 +63,7 @@ impl Limits {
         overlaps.find(|both| {
             let begins = self.keys[both.new].ring.from();
             let reaches = if both.new == key { window.start() < both.until } else { window.end() > begins };
+            // Quotas of which neither ends, such as a minute and a day, do not replace each other.
             reaches && begins < both.until && both.until != Timestamp::NEVER
         })
     }

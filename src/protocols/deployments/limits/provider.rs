@@ -122,6 +122,7 @@ impl Learned {
         }
 
         let ours = ours.max(configured / MIN_USABLE_DIVISOR);
+        // The reduction fades out as the estimate nears its expiry.
         let taken = configured.saturating_sub(ours) * u128::from(self.weight(now)) / 1_000;
         let left = u128::from(amount) * (configured - taken) / configured;
         (left as u64).max(amount.min(1))
@@ -138,6 +139,7 @@ impl Learned {
         let left = u128::from(left);
         let others = u128::from(self.others);
         let minute = MINUTE.as_millis();
+        // `rest` is what clients outside this fleet are expected to use from the report until the end of its minute.
         let rest = others * (minute - u128::from(self.at.unix_ms()) % minute) / minute;
 
         // Gradually release a little of what is set aside for clients outside this fleet, to probe whether they really
@@ -210,6 +212,8 @@ impl ProviderEstimates {
 
         let passed = snapshot.at.unix_ms() % MINUTE.as_millis() as u64;
         let known = self.0.get(&reported.unit).map(|known| known.faded(true, snapshot.at));
+        // Outside usage is what the provider has counted beyond the fleet's own. That needs a per-minute quota, and
+        // a request that both sides certainly count in the same minute.
         let (others, seen) = match snapshot.used[reported.unit as usize] {
             _ if reported.refills => (withheld_below_watermark(reported), None),
             None => (known.map_or(0, |known| known.others), None),

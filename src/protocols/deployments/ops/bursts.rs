@@ -40,6 +40,7 @@ impl Deployments {
             waited_ms.is_none_or(|ms| u64::from(ms) < MAX_BURST_AGE_MS)
         };
 
+        // A limit that began to reject more than `wait` before the request arrived is overloaded, and not in a burst.
         saturation.first_rejected(now).is_none_or(|first| arrived.since(first) <= request.wait)
             && is_queue_young()
             && self.queues.has_room_in_burst(limit, request.class, self.limits[limit].classes.configured().count())
@@ -126,6 +127,7 @@ impl Deployments {
         };
 
         let fits: Vec<bool> = self.queues.queued(limit).map(&mut will_fit).collect();
+        // Reject from the back, so that the remaining indices stay valid.
         for index in self.queues.record_review(limit, &fits, now).into_iter().rev() {
             self.reject_at(fleet, limit, index, now);
         }

@@ -30,12 +30,15 @@ impl Deployments {
         self.limits.numbers().filter(|limit| self.limits[*limit].configured).filter_map(of_limit).collect()
     }
 
+    /// Returns a quota's closure, if its running window began before `first` and nothing else has supplied or will
+    /// supply its rights. `first` is the earliest window start at which any replica can have a share.
     fn closed_quota(&self, fleet: &Fleet, key: KeyNo, first: Timestamp, now: Timestamp) -> Option<Closed> {
         let state = &self.limits.keys[key];
         let quota = state.key.quota;
         let window = state.window_at(now);
         longest_closure(quota, state.mode_in(window))?;
 
+        // The quota opens with the first window or release step that starts at or after `first`.
         let before = first.minus(Duration::from_millis(1));
         let until = state.slices.latest_step_period(state.window_at(before), before).end();
         let is_recounted =

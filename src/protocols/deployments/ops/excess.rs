@@ -73,5 +73,6 @@ fn largest_excess(quota: Quota, slices: &[(Window, u64)]) -> Option<Excess> {
         Excess { quota, amount, at: slice.start() }
     });
 
+    // Unlike `max_by_key`, this picks the earliest of equal excesses.
     excesses.filter(|excess| excess.amount > 0).min_by_key(|excess| std::cmp::Reverse(excess.amount))
 }

@@ -143,6 +143,7 @@ impl Deployments {
             return;
         }
 
+        // `sync_wallet` counts the wallets of all classes together, so ask for `wanted` on top of what the others hold.
         let others = state.ring.classes().filter(|other| *other != class);
         let theirs: i64 = others.map(|other| state.ring.of(other).balance(number).max(0)).sum();
         self.sync_wallet(fleet, key, number, wanted.saturating_add(theirs as u64));
@@ -492,6 +493,7 @@ impl Deployments {
         }
     }
 
+    /// Fills the wallet of `to` up to `wanted`. Every class but `on_behalf_of` keeps what is set aside for it.
     fn gather_from(&self, key: KeyNo, number: u64, to: ClassNo, wanted: u64, on_behalf_of: ClassNo) {
         let state = &self.limits.keys[key];
         let class_shares = state.class_shares(number);

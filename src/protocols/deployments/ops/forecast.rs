@@ -91,6 +91,7 @@ impl Deployments {
         let balance = state.available_to(request.class, window.number(), now);
         let wait = self.useful_wait(key, request, now);
 
+        // Refunds go to the window that was charged, so a wait beyond its end counts on new quota instead.
         let coming = if now.plus(wait) <= window.end() {
             self.expected_refunds(fleet, key, request.wait, ahead, known, now)
         } else {
@@ -237,9 +238,11 @@ impl Deployments {
             length += account.window.length();
         }
 
+        // A limit that was idle until just now has no refund rate to measure, so fixed ratios stand in for it.
         let begun = state.used_from.max(current.start());
         if reserved == 0 && now.since(begun) <= wait {
             let net_transferred = self.net_transferred(fleet, key, wait, now);
+            // Estimate from the refunds so far how much was reserved by requests that have already ended.
             let ended = u128::from(usage.refunded) * FIRST_REFUND_RATIO.1 / FIRST_REFUND_RATIO.0;
             let back = |amount: u128| amount * BURST_REFUND_RATIO.0 / BURST_REFUND_RATIO.1;
             let first = back(u128::from(usage.reserved.saturating_add(net_transferred)).saturating_sub(ended));
@@ -249,6 +252,7 @@ impl Deployments {
             return (first + back(first.min(ahead.into()))) as u64;
         }
 
+        // Use the refund ratio of the earlier windows. Without one, expect refunds only once this window has had some.
         let (numerator, denominator) = match (reserved, usage.refunded) {
             (0, 0) => return 0,
             (0, _) => FIRST_REFUND_RATIO,

@@ -75,6 +75,7 @@ impl Deployments {
     /// Initializes the classes' guaranteed shares of a window that is resumed after a restart. Per-class usage is not
     /// persisted, so the guarantees count as unused, as far as the remaining quota covers them.
     pub(crate) fn restore_floors(&mut self, key: KeyNo, number: u64) {
+        // Each class's guarantee is listed twice, the second time for its heavy hitters.
         let total: u64 = self.limits[self.limits.keys[key].limit].classes.guarantees().iter().step_by(2).sum();
         let KeyState { open, class_windows: shared, .. } = &mut self.limits.keys[key];
         let Some(account) = open.get(&number) else { return };
@@ -87,6 +88,7 @@ impl Deployments {
             self.checkpoint.as_ref().and_then(|checkpoint| checkpoint.replicas_at(account.window.start())).unwrap_or(1);
         let share = account.key.quota.slices().released(account.released_steps()).div_ceil(replicas.max(1));
         let left = account.rights().max(0) as u64;
+        // `covered` is the largest share whose guarantees all fit into what is left.
         let covered = u128::from(left) * u128::from(Guarantee::WHOLE) / u128::from(total);
         shared.restore(number, u128::from(share.max(left)).min(covered) as u64);
     }

@@ -43,6 +43,7 @@ impl Deployments {
         };
 
         let mut known = KnownUsage { used: used_by_newer(Timestamp::ZERO), is_incomplete: false };
+        // Totals overlap each other, so take the largest. Only replicas that started after a total are added to it.
         for total in history.totals(named) {
             if total == Total::UNRECORDED {
                 known.is_incomplete = true;
@@ -78,6 +79,8 @@ impl Deployments {
         usage
     }
 
+    /// Returns whether the history has a total of this window: its fleet-wide usage from a state file, or a mark that
+    /// some usage is unrecorded.
     pub(super) fn has_total(&self, key: KeyNo, window: Window) -> bool {
         self.recount.history.totals(WindowKey::of(&self.limits.keys[key].key, window)).next().is_some()
     }

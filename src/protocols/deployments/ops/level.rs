@@ -74,6 +74,7 @@ impl Deployments {
             .map_or(0, |account| account.returnable(carry.reachable_peers, &state.ring));
         let returned = (borrowed / fleet.roster.peers().count().max(1) as u64) as i64;
 
+        // `level` sums the balances within reach, and `lowest` is that of the emptiest replica that stays.
         let mut refills = Refills { deployments: self, fleet, key, current, now, shares: BTreeMap::new() };
         let mut level = own;
         let mut lowest = own;
@@ -94,6 +95,8 @@ impl Deployments {
         let capacity = self.scale_to_provider(key, standing.quota, limit, current.start(), now);
         let unanswered = fleet.roster.sharing_addresses_in(current.start());
         let members = fleet.roster.sharing_peers().count() as u64 + 1 + unanswered;
+        // Tokens that are out of reach or above the provider's limit do not count as used. Before this replica has
+        // joined, that may be all of them.
         let withheld = match fleet.roster.first() {
             Some(_) => unreachable + capacity * unanswered / members + limit.saturating_sub(capacity),
             None => limit,
@@ -166,6 +169,7 @@ impl Refills<'_> {
             return balance;
         }
 
+        // A balance above the peer's own shares was inherited. It lasts only while the departed replicas' shares do.
         let inherited = (balance - self.sum(unexpired_in(slice), share)).max(0);
         let inherited = inherited.min(self.sum(unexpired_in(current), |refill| refill.inheritable));
         (balance + self.sum(slice + 1..=current, share)).min(self.sum(unexpired_in(current), share) + inherited)
@@ -175,6 +179,7 @@ impl Refills<'_> {
         slices.map(|number| part(self.refill(number)) as i64).sum()
     }
 
+    /// Returns the estimated shares of one slice's refill, and caches them.
     fn refill(&mut self, number: u64) -> &Refill {
         let Self { deployments, fleet, key, current, now, .. } = *self;
         self.shares.entry(number).or_insert_with(|| {

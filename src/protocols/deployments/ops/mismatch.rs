@@ -18,12 +18,15 @@ use crate::protocols::deployments::peers::config::{Configuration, MAX_TOLD, ids_
 use crate::quota::{Key, LimitId, LimitNo, Quota, Timestamp};
 
 impl Deployments {
+    /// Returns the configuration to advertise: a hash of each group of limits, and the quotas of the groups in which a
+    /// live peer differs.
     pub(crate) fn configuration(&self, fleet: &Fleet, now: Timestamp) -> Configuration {
         let differing = self.configured.differing(|peer| self.is_alive(fleet, *peer, now));
         let quotas = differing.into_iter().flat_map(|part| self.limits.configured_keys(ids_of(part)));
         Configuration { parts: self.configured.own().clone(), quotas: quotas.take(MAX_TOLD).collect() }
     }
 
+    /// Stores a peer's advertised configuration, and logs its newly listed quotas that differ from the local ones.
     pub(crate) fn handle_configured(&mut self, fleet: &mut Fleet, from: ReplicaId, theirs: Configuration) {
         let before = self.configured.by(from);
         if from == fleet.roster.me() || before == Some(&theirs) {
@@ -60,6 +63,7 @@ impl Deployments {
             }
         }
 
+        // An advertised configuration lists only some quotas. For the other limits, use the peer's rows.
         for (number, limit) in self.limits.iter().filter(|(_, limit)| !limit.mismatches.is_empty()) {
             let id = LimitId::of(&limit.name);
             let is_known_from_rows =
@@ -87,6 +91,7 @@ impl Deployments {
 
         let limit = &mut self.limits[number];
         let known = limit.mismatches.get(&(row.replica, quota.unit()));
+        // A late row of an earlier window must not replace newer information.
         if known.is_some_and(|known| known.since > since) {
             return;
         }
@@ -114,6 +119,7 @@ impl Deployments {
         let since = row.window.start();
         let known = self.limits[limit].mismatches.get_mut(&(row.replica, unit));
         if let Some(known) = known.filter(|known| known.since <= since) {
+            // Keep the entry, so that a late row of an earlier window cannot bring the mismatch back.
             *known = PeerQuota { since, quota: None };
         }
     }

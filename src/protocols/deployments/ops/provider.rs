@@ -64,6 +64,7 @@ impl Deployments {
         let Learned { limit, others, seen, at } = learned;
         let seen = seen.map(|(used, left)| (used.min(max), left.min(max)));
         let learned = Learned { limit: limit.min(max), others: others.min(max), seen, at };
+        // `false` marks the estimate as a peer's rather than this replica's own.
         self.limits[number].upstream.store(unit, learned, false);
     }
 

@@ -22,6 +22,7 @@ impl Deployments {
             self.record_mismatch(fleet, row, now);
             return;
         };
+        // No peer can have opened a window this early, even with the largest tolerated clock skew.
         if window.start() > now.plus(MAX_LEAD + EPSILON * 2) {
             fleet.notes.ignored.future_window += 1;
             return;

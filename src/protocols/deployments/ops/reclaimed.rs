@@ -15,11 +15,13 @@ impl Deployments {
         for account in self.limits.keys[key].open.values_mut().filter(|account| account.window.end() > now) {
             let slices = account.key.quota.slices();
             let window = account.window;
+            // Recounted steps are left out, because the recount has withdrawn any of their shares that existed twice.
             let steps = (account.recounted_steps.into()..account.released_steps())
                 .map(|step| (slices.step_period(window, step), slices.step_amount(step)));
             let carried = (window.number() + 1).saturating_sub(slices.lifetime)..window.number();
             let periods = steps.chain(carried.map(|number| (slices.earlier(window, number), slices.amount)));
 
+            // If the share of a period is unknown, assume the whole amount, so that none of it can be lent.
             let share = |(period, amount): (Window, u64)| match roster.place(&account.key, period, now) {
                 Some(place) => place.share(amount),
                 None if roster.is_too_early(period) => 0,

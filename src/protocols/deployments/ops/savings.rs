@@ -38,6 +38,7 @@ impl KeyState {
         (amount > 0).then_some(Share { slice, amount })
     }
 
+    /// Adds a share to the current slice. It is dropped if it cannot be spent now or that slice is not open.
     fn add_savings(&mut self, share: Share, now: Timestamp) {
         let current = self.window_at(now).number();
         if self.spendable_slice(share.slice, now).is_some()
@@ -80,6 +81,7 @@ impl Deployments {
 
         // Only a handoff carries what is guaranteed to each class.
         buckets.retain(|key| !self.limits[self.limits.keys[*key].limit].classes.has_guarantees());
+        // Ask the peers that have borrowed in the current slice to return what they have not spent.
         for state in buckets.iter().map(|key| &self.limits.keys[*key]) {
             let account = state.open.get(&state.window_at(now).number());
             for (borrower, _) in account.into_iter().flat_map(|account| account.given_by(ReplicaIndex::ME)) {

@@ -30,6 +30,7 @@ impl KeyState {
     /// nothing, and holds an even part of a full bucket.
     fn is_assumed(&self, slice: &Account, replicas: u64, now: Timestamp) -> bool {
         let Some(carry) = &self.carry else { return false };
+        // Version 0 means that no row of this slice has been published. After one, peers no longer assume anything.
         if slice.version != 0 {
             return false;
         }
@@ -163,6 +164,7 @@ impl Deployments {
         self.send_class_report(fleet, key, window, Some((actor, id)));
     }
 
+    /// Returns this replica's published rows of all open windows, the most recently changed first.
     pub(crate) fn own_rows(&self, fleet: &Fleet) -> Vec<Row> {
         let mut rows: Vec<(u64, Row)> = Vec::new();
         for key in self.limits.active.iter().copied() {
@@ -177,6 +179,7 @@ impl Deployments {
         rows.into_iter().map(|(_, row)| row).collect()
     }
 
+    /// Returns the sequence number of the latest change to any row.
     pub(crate) const fn changes(&self) -> u64 {
         self.cursors.changes.latest()
     }

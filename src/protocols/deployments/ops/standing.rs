@@ -89,6 +89,7 @@ impl Deployments {
         self.for_class(fleet, key, class, self.quota_status(fleet, key, now), now)
     }
 
+    /// Reduces the available amounts in `standing` to what one class may use.
     fn for_class(&self, fleet: &Fleet, key: KeyNo, class: ClassNo, standing: Standing, now: Timestamp) -> Standing {
         let state = &self.limits.keys[key];
         if !state.ring.has_classes() {
@@ -160,6 +161,7 @@ impl Deployments {
             None => self.limits.in_force(limit, now).next().unwrap_or(self.limits[limit].keys[0]),
         };
 
+        // If only the boundary guard blocks the request, report the window that has just ended, which is the full one.
         if let Some(retry_after) = shortfall.and_then(|shortfall| shortfall.guard_remaining(request.edge, now)) {
             let last = self.limits.keys[key].window_at(now).start().minus(Duration::from_millis(1));
             return Denied::Exhausted {
@@ -174,6 +176,7 @@ impl Deployments {
         };
         let mut last = outlook(key);
         for other in self.limits.in_force(limit, now).filter(|other| *other != key).map(outlook) {
+            // A quota whose retry time is only that of a transfer is not short in the fleet.
             if other.earliest > TRANSFER_TIME && other.earliest > last.earliest {
                 last = other;
             }
@@ -183,6 +186,7 @@ impl Deployments {
         let amount = required(&request.claim, standing.quota.unit());
         let retry_after = fleet.time.behind(fleet.time.clock) + earliest + self.jitter(key, earliest);
         let obstacle = self.obstacle(fleet, key, &standing, amount, now);
+        // The retry time of a bucket comes from its recent usage, but users see its level.
         let standing = Box::new(if standing.is_bucket() {
             self.for_class(fleet, key, request.class, self.reported_status(fleet, key, now), now)
         } else {
@@ -207,6 +211,7 @@ impl Deployments {
     ) -> Option<Obstacle> {
         let state = &self.limits.keys[key];
         let in_time = standing.spendable + standing.margin_reachable;
+        // There is no obstacle if the fleet lacks the amount, if it is within reach, or if no peer can hold rights.
         if fleet.roster.is_leaving() {
             Some(Obstacle::Leaving)
         } else if standing.vested.saturating_sub(standing.used) < amount
@@ -275,6 +280,7 @@ impl Deployments {
         let backlog = u128::from(state.demand) * earliest.as_millis() / 1_000;
         let backlog_ms = backlog.saturating_mul(length.as_millis()) / u128::from(state.slices.amount);
 
+        // SDKs ignore a delay above `MAX_OBEYED_DELAY`, so the jitter must not push a shorter one beyond it.
         let most = (length.min(MAX_OBEYED_DELAY) / 10).min(MAX_OBEYED_DELAY.checked_sub(earliest).unwrap_or(length));
         Duration::from_millis(self.random.below(most.as_millis().min(backlog_ms) as u64 + 1))
     }

@@ -89,6 +89,7 @@ impl Deployments {
 
         let limit = account.key.quota.largest_claim();
         let replicas = self.replicas_in(fleet, Some(account), account.window);
+        // At worst, no replica learns of the others' usage, and each admits as much as the mode lets one replica.
         Some((limit, replicas.saturating_mul(account.mode.largest(limit)).saturating_sub(limit)))
     }
 

@@ -66,6 +66,7 @@ impl Deployments {
             let usage = request.expected_usage().amount(unit).max(1);
             let ahead = ahead.amount(unit);
             let supply = self.supply_within_wait(fleet, key, request, ahead == 0, now);
+            // A class gets its part by weight, or all that the other classes' queues leave if that is more.
             let for_class = |amount: u64| {
                 state.part_of_free(request.class, amount, now).max(amount.saturating_sub(rivals.amount(unit)))
             };
@@ -121,6 +122,7 @@ impl Deployments {
         let unused = self.reachable(fleet, now).into_iter().map(|(peer, _)| {
             let rows = recent.iter().filter_map(|account| account.peers.get(&peer));
             let used = rows.map(|row| row.reserved.saturating_sub(row.refunded) as f64);
+            // A bucket's share spans all its unexpired slices. Otherwise the busiest recent window counts.
             let used = if slices.lifetime > 1 { used.sum() } else { used.fold(0.0, f64::max) };
             (1.0 - used / share).max(0.0)
         });

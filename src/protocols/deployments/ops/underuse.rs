@@ -18,6 +18,8 @@ const FULL_PERCENT: u128 = 75;
 const UNDERUSED_PERCENT: u128 = 50;
 
 impl Deployments {
+    /// Returns the used percentage of a recent window that reservations filled, if it is low. `None` while a peer is
+    /// unreachable, because its usage may be missing.
     pub(crate) fn underused_percent(&self, fleet: &Fleet, limit: &str, now: Timestamp) -> Option<u8> {
         let now = fleet.time.now.max(now);
         let limit = self.limits.number_of(LimitId::of(limit))?;

@@ -36,6 +36,7 @@ impl Deployments {
             let has_rights = state.mode_in(window).has_rights();
             let is_resumed =
                 self.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.has_record(&state.key, window));
+            // Rights can be missing only after a restart or a change in the fleet during this window.
             let has_changed = is_resumed || fleet.has_changed_in(window, now);
             // A takeover finds all missing rights, except those of a pod that is silent and still counts.
             let is_taken_over = self.can_take_over(fleet, key, now) && !fleet.has_silent_holder(SKIPPED_WITHIN, now);
@@ -56,6 +57,8 @@ impl Deployments {
         found
     }
 
+    /// Returns how much of the running window's released quota is not used, not held by a reachable replica, and not a
+    /// share that an idle one can still take. `fractions` is a cache across quotas.
     fn missing(&self, fleet: &Fleet, key: KeyNo, fractions: &mut Fractions, now: Timestamp) -> u64 {
         let state = &self.limits.keys[key];
         let window = state.window_at(now);
@@ -96,6 +99,7 @@ impl Deployments {
         (i128::from(released) - known - untaken.ceil() as i128).clamp(0, released.into()) as u64
     }
 
+    /// Returns the first reason that keeps a recount from correcting a window.
     fn why_not_recounted(&self, fleet: &Fleet, window: Window, kind: Kind, now: Timestamp) -> Reason {
         let roster = &fleet.roster;
         let name = |id: ReplicaId| match roster.everybody().find(|(other, ..)| *other == id) {

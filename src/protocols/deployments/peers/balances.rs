@@ -39,6 +39,7 @@ impl PeerBalances {
             known.refunded = known.refunded.saturating_add(change);
         }
 
+        // Remove expired entries only when the map has doubled, which keeps the amortized cost constant.
         if self.all.len() > 2 * self.swept {
             self.all.retain(|(shape, _), balance| now < shape.expires_at(balance.slice.end()));
             self.swept = self.all.len();

@@ -31,6 +31,7 @@ impl Configuration {
     fn covers(&self, limit: LimitId) -> bool {
         let part = part_of(limit);
         let is_named = self.quotas.iter().any(|key| part_of(key.limit) == part);
+        // A full list may have been truncated, so it is complete only for the limits before its last one.
         let is_whole = self.quotas.len() < MAX_TOLD || self.quotas.last().is_some_and(|last| limit < last.limit);
         !self.parts.contains_key(&part) || is_named && is_whole
     }

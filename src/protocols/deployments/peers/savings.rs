@@ -28,6 +28,7 @@ pub(crate) struct SavingsTotals {
 }
 
 impl SavingsTotals {
+    /// Adds a share to the totals for its heir, the peer that inherits it, and starts repeating the messages again.
     pub(crate) fn pass_on(&mut self, heir: ReplicaId, shape: Shape, share: Share) {
         *self.sent.entry((heir, shape)).or_default().entry(share.slice).or_default() += share.amount;
         self.sends = Some(0);

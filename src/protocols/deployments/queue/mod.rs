@@ -345,6 +345,7 @@ impl WaitQueues {
         let removed = self.queues.get_mut(&limit)?.queued.remove(index)?;
 
         let first = self.of(limit, removed.request.class).next().filter(|first| first.request.is_always_revised);
+        // An earlier ticket was already first before this removal.
         if let Some(ticket) = first.map(|first| first.ticket).filter(|ticket| *ticket > removed.ticket) {
             self.decided.push_back((ticket, Admission::Queued(ticket)));
         }
@@ -365,6 +366,7 @@ impl WaitQueues {
 
     /// Returns the index of the first request that has timed out.
     pub(crate) fn first_expired(&self, limit: LimitNo, clock: Timestamp) -> Option<usize> {
+        // A request also times out if the clock has stepped back to before its arrival.
         self.queued(limit).position(|queued| !(queued.ticket.since..queued.deadline).contains(&clock))
     }
 
@@ -455,6 +457,7 @@ impl WaitQueues {
 
     /// Removes and returns the admission or rejection of one queued request, if it has been decided.
     pub(crate) fn decision_of(&mut self, ticket: Ticket) -> Option<Admission> {
+        // A `Queued` entry only asks for a new usage estimate.
         let is_decision = |(decided, admission): &(Ticket, Admission)| {
             *decided == ticket && !matches!(admission, Admission::Queued(_))
         };

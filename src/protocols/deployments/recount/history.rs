@@ -1,6 +1,7 @@
 //! Every replica's usage of the running long windows, and its transfer to peers.
 //!
 //! It is kept apart from the accounts, so that it outlives the removal of a quota and the pods that had it.
+//! Its *coverage* is the earliest window start from which it has all usage, so a smaller coverage is a better one.
 //! Invariant: a replica adopts a peer's coverage only after it has read all of that peer's rows.
 
 use std::collections::BTreeMap;
@@ -43,6 +44,7 @@ impl Default for History {
 }
 
 impl History {
+    /// Merges a replica's usage of a running window by maximum. A full history gives up its coverage instead.
     pub(crate) fn record(&mut self, row: RowKey, spent: Spent, now: Timestamp) {
         let [reserved, refunded] = spent;
         if reserved == 0 || row.window.end <= now {
@@ -79,6 +81,7 @@ impl History {
 
     /// Returns the rows of all windows with the same limit and unit as this one.
     pub(crate) fn of_unit(&self, window: WindowKey) -> impl Iterator<Item = (&RowKey, &Spent)> {
+        // Rows are sorted by their window's end first, so visit each distinct end and read one range there.
         let end_after = |end: &Timestamp| {
             let window = WindowKey { end: end.next(), ..WindowKey::default() };
             let (next, _) = self.rows.range(RowKey { window, replica: 0 }..).next()?;
@@ -100,6 +103,7 @@ impl History {
         self.fetch.take_if(|fetch| !peers.contains_key(&fetch.peer));
 
         if self.fetch.is_none() && self.rows.len() < MAX_ROWS {
+            // Read a peer that covers more windows, that has other rows of departed replicas, or that is leaving.
             let knows_more = |(id, theirs): &(&ReplicaId, &Summary)| {
                 let differs = own.members != 0 && theirs.members == own.members && theirs.departed != own.departed;
                 let is_new = self.read.get(id).is_none_or(|read| read.departed != theirs.departed);

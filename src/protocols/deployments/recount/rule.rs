@@ -16,6 +16,7 @@ pub(crate) fn gap(own: &Tally, peers: &[Tally], released: impl Fn(u64) -> u64, d
     let stakes: i128 = all().map(|tally| i128::from(tally.stake)).sum();
     let missing = |amount| i128::from(released(amount)) - i128::from(departed) - stakes;
 
+    // While the members disagree about the amount, issue only up to the smallest, and withdraw only above the largest.
     let amounts = || all().map(|tally| tally.amount);
     let agreed = agreed_amount(own, peers);
     let smallest = agreed.unwrap_or_else(|| amounts().fold(own.amount, u64::min));
@@ -25,6 +26,7 @@ pub(crate) fn gap(own: &Tally, peers: &[Tally], released: impl Fn(u64) -> u64, d
     let debts: i128 = peers.iter().map(|peer| i128::from(peer.debt)).sum();
     let issued = (missing(smallest) - debts - i128::from(replaced)).max(0);
 
+    // Rights that have been spent cannot be withdrawn.
     let unspent = stakes - all().map(|tally| i128::from(tally.used)).sum::<i128>();
     let withdrawn = (-missing(largest)).min(unspent).max(0);
 

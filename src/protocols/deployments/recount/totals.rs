@@ -27,12 +27,14 @@ impl Total {
     pub(crate) const UNRECORDED: Self = Self { used: Quota::MAX_AMOUNT, newest: Timestamp::ZERO };
 
     pub(crate) fn new(used: u64, newest: Timestamp) -> Self {
+        // `MAX_AMOUNT` is reserved for `UNRECORDED`.
         Self { used: used.min(Quota::MAX_AMOUNT - 1), newest }
     }
 }
 
 impl History {
     pub(crate) fn record_total(&mut self, window: WindowKey, total: Total, now: Timestamp) {
+        // A total belongs to no replica, so that field of the key stores `newest`.
         let row = RowKey { window: of_totals(window), replica: total.newest.unix_ms().into() };
         self.record(row, [total.used, 0], now);
     }

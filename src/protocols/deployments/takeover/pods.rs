@@ -70,6 +70,7 @@ impl CountedPods {
             match row_of(peer) {
                 Some(row) if peer.is_reachable && !peer.is_joining => holdings.add_balance(row.spendable),
                 row => {
+                    // Assume the larger of its last balance and an equal part. The equal parts are added below.
                     let last_balance = i128::from(row.map_or(0, |row| row.spendable));
                     holdings.assumed += (last_balance - i128::from(equal_part)).max(0);
                     unknown_pods += 1;

@@ -57,6 +57,7 @@ impl Window {
         gap.clamp(-i128::from(self.released), self.released.into()) as i64
     }
 
+    /// Returns how far the rights that pods hold or may hold fall short of the least that must be left.
     fn missing(&self) -> i128 {
         // A window's usage includes its debts. A bucket's debts can be older than its slices, and must not be forgiven.
         let Holdings { balances, debts, assumed } = self.holdings;

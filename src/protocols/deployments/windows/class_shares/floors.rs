@@ -23,6 +23,7 @@ impl ClassShares {
         }
 
         for (stake, guaranteed) in self.classes.iter_mut().zip(guarantees) {
+            // A lowered guarantee shrinks what was carried over in proportion. A raised one does not increase it.
             let carried = i128::from(stake.carried) * i128::from(*guaranteed.min(&stake.guaranteed));
             stake.carried = carried.checked_div(stake.guaranteed.into()).unwrap_or(0) as i64;
             stake.guaranteed = *guaranteed;
@@ -53,6 +54,7 @@ impl ClassShares {
 
         let floors = previous.map_or_else(Vec::new, |previous| previous.floors(used));
         let share = self.share;
+        // `floor` adds the guaranteed fraction of `share` itself, so it is subtracted here.
         self.carry(&floors, |stake, floor| {
             floor as i64 + stake.guaranteed_of(allocated.unwrap_or(0) as i64) - stake.guaranteed_of(share)
         });
@@ -130,6 +132,7 @@ impl ClassShares {
         WeightedSplit { rest, weights }
     }
 
+    /// Returns the unused guarantee of a whole class. `light` is the number of its entry for ordinary callers.
     fn floor(&self, light: ClassNo, used: &[i64]) -> u64 {
         let stake = self.classes.get(usize::from(light.0)).filter(|stake| stake.guaranteed > 0);
         stake.map_or(0, |stake| {
@@ -138,6 +141,7 @@ impl ClassShares {
         })
     }
 
+    /// Sets what each class with a guarantee carries over, as computed by `carried` from its earlier floor.
     fn carry(&mut self, floors: &[u64], carried: impl Fn(&ClassState, u64) -> i64) {
         for (index, stake) in self.classes.iter_mut().enumerate() {
             if number(index).is_heavy() && stake.guaranteed > 0 {

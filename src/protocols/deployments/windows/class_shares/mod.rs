@@ -242,6 +242,7 @@ impl ClassShares {
             return;
         }
 
+        // Only a report that is addressed to this replica has the transfer totals. A broadcast must not erase them.
         let handed = if report.handed == ClassTransfer::default() { known.handed.clone() } else { report.handed };
         let before = std::mem::replace(known, PeerReport { handed: handed.clone(), ..report });
 
@@ -269,6 +270,7 @@ impl ClassShares {
     /// class.
     pub(crate) fn can_take_at(&self, peer: ReplicaIndex, class: ClassNo) -> Option<u64> {
         let uses = &self.reports.get(&peer)?.uses;
+        // Heavy hitters without demand are not reported, so fall back to the other callers of their class.
         uses.get(&class).or_else(|| uses.get(&ClassNo::from_index(class.index()))).map(|usage| usage.can)
     }
 
@@ -307,6 +309,7 @@ impl ClassShares {
             let stake = &mut self.classes[index];
             stake.part = part;
             let whole = u128::from(stake.part) * u128::from(self.amount) / u128::from(ONE_MILLION);
+            // `in_time` is the fraction of the period by which an even pace would have reached the class's usage.
             let in_time = (used_by_all * u128::from(ONE_MILLION)).checked_div(whole).unwrap_or(0);
             let behind = u128::from(passed).saturating_sub(in_time).min(u128::from(ONE_MILLION)) as u64;
             stake.lent = stake.lent.max(behind);
@@ -369,6 +372,7 @@ impl ClassShares {
         let is_floored = class.is_heavy() && stake.guaranteed > 0;
         let left = if is_floored { left.max(stake.guaranteed_of(self.share).into()) } else { left };
 
+        // The heavy hitters' entry is sized for the whole class, so subtract what its other callers have taken or hold.
         let light = ClassNo::from_index(class.index());
         let before = if class.is_heavy() { self.taken(light, used) + self.reserved(light, used) as i64 } else { 0 };
         (left - i128::from(self.taken(class, used)) - i128::from(before)).clamp(0, i128::from(u64::MAX)) as u64
@@ -377,6 +381,7 @@ impl ClassShares {
     /// Returns how much a class may spend of the quota that is `left` on this replica, including what is set aside for
     /// it.
     pub(crate) fn open_to(&self, class: ClassNo, left: u64, used: &[i64], now: Timestamp) -> u64 {
+        // Free quota goes to the neediest class, so this one gets only what is set aside for it.
         if self.comes_after_another(class, used, now) {
             return self.reserved(class, used).min(left);
         }
@@ -441,6 +446,7 @@ impl ClassShares {
 
     /// Returns a class's share of the window in units, and the percentage of it that is lent to other classes.
     pub(crate) fn stake(&self, class: ClassNo) -> (u64, u64) {
+        // The heavy hitters' entry is sized for the whole class. Its guaranteed part is never lent.
         let stake = self.classes.get(usize::from(class.heavy().0)).copied().unwrap_or_default();
         let lendable =
             ONE_MILLION.saturating_sub((stake.guaranteed * ONE_MILLION).checked_div(stake.part).unwrap_or(0));
@@ -513,6 +519,7 @@ const fn number(index: usize) -> ClassNo {
     ClassNo(index as u8)
 }
 
+/// Returns a class's usage on this replica since the current release step began.
 fn used_here(stake: &ClassState, class: ClassNo, used: &[i64]) -> u64 {
     used.get(usize::from(class.0)).map_or(0, |used| (used - stake.before).max(0) as u64)
 }
