@@ -55,6 +55,7 @@ impl Mount {
             return None;
         }
 
+        // The fourth and fifth fields are the root and the mount point. Spaces and backslashes are escaped in octal.
         let mut paths = place.split(' ').skip(3).map(|path| path.replace(r"\040", " ").replace(r"\134", r"\"));
         Some(Self { root: paths.next()?.into(), folder: paths.next()?.into(), is_v2 })
     }
@@ -63,18 +64,21 @@ impl Mount {
     fn group<'a>(&self, line: &'a str) -> Option<&'a Path> {
         let mut fields = line.splitn(3, ':');
         let controllers = fields.nth(1)?;
+        // A line is `ID:CONTROLLERS:PATH`, and version 2 lists no controllers.
         let is_same_hierarchy = if self.is_v2 { controllers.is_empty() } else { lists_memory(controllers) };
         if !is_same_hierarchy {
             return None;
         }
 
         let group = Path::new(fields.next()?).strip_prefix(&self.root).ok();
+        // A path with `..` is a group outside this process's cgroup namespace.
         group.filter(|group| !group.components().any(|part| part == Component::ParentDir))
     }
 
     fn limit(&self, group: &Path, read: Files<'_>) -> Option<u64> {
         let file = |name: &str| read(&self.folder.join(group).join(name));
         if self.is_v2 {
+            // Without a limit the file contains `max`, which gives `None`.
             return file("memory.max").trim().parse().ok();
         }
 

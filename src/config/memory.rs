@@ -14,6 +14,7 @@ pub(super) fn fit(config: &mut Config, limit: u64) {
 
     let proxy = &mut config.proxy;
     if !proxy.is_max_bodies_set {
+        // One body of the largest allowed size must still fit.
         proxy.max_bodies = proxy.max_bodies.min(room).max(proxy.max_body);
     }
 

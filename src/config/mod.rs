@@ -172,6 +172,7 @@ fn file_error(path: &Path, error: secret_files::FileError) -> ConfigError {
     ConfigError { problems: vec![problem] }
 }
 
+/// Parses and validates a file in quotum's or LiteLLM's format. Without `env`, the check is offline.
 fn understood(text: &str, name: &str, env: Option<Environment<'_>>, flags: &Flags) -> Result<Config, ConfigError> {
     if litellm::is_litellm_file(text) {
         let read = litellm::read(text, name, env);

@@ -208,6 +208,7 @@ fn usage_of_callers(config: &Config, has_short_tokens: bool) -> String {
                  repay). It stays within its other enforced {promise}"
             );
         }
+        // The value comes from the preset, so there is no written setting to remark on.
         (Overruns::Repay, false) if config.proxy.callers.overruns.is_none() => "",
         (Overruns::Repay, false) if is_bound => {
             " overruns: repay has no effect, because every deployment has reserve: bound."

@@ -47,6 +47,7 @@ pub(super) fn issuers(check: &mut Check<'_>, written: Vec<Spanned<RawIssuer>>, s
         let mut entry = Entry { check, source, at, field: format!("issuers[{i}]") };
         let Some(issuer) = entry.issuer(&value) else { continue };
 
+        // An issuer may have several entries, if their audiences are disjoint and their keys and user names agree.
         let conflict = issuers.iter().filter(|(_, other)| other.name == issuer.name).find_map(|(at, other)| {
             if other.audiences.iter().any(|audience| issuer.audiences.contains(audience)) {
                 return Some((at, "Give the entries different audiences"));

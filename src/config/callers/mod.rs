@@ -140,6 +140,7 @@ pub(crate) fn read(path: &Path, bytes: &[u8]) -> Result<Callers, FileError> {
 /// Parses the text of a callers file. Returns `None` if it is empty.
 pub(in crate::config) fn parse(text: &str, name: &str) -> Result<Option<Callers>, Vec<Problem>> {
     let mut options = yaml::options(text, DuplicateKeyPolicy::Error);
+    // An unquoted name such as 12e45678 overflows as a number. `only::spelled` recovers its text.
     options.non_finite_float_policy = NonFiniteFloatPolicy::AsString;
     let written: Option<RawCallers> = diagnostics::parse_with(text, name, &options)
         .map_err(|problems| problems.into_iter().map(without_unknown_name).collect::<Vec<_>>())?;
@@ -262,6 +263,7 @@ fn parse_rules(
             check.problem(at, path, "is not a label. Write key, user, team, or a list such as [user, model]");
             continue;
         };
+        // `named` keeps the written order, which lists in `only` follow. `labels` is sorted.
         let mut seen = BTreeSet::new();
         named.retain(|label| seen.insert(label.clone()));
         let labels = Vec::from_iter(seen);
@@ -294,10 +296,12 @@ fn parse_rules(
             } else {
                 listed.entry((labels.clone(), expires.is_some())).or_default()
             };
+            // An expired rule is ignored, so it may name a group that no longer exists.
             let groups = (!has_expired).then_some(model_groups);
             for (values, at) in (Only { source, labels: &named, field: &field, groups }).parse(check, written) {
                 if !has_expired && is_pattern(&labels, &values) {
                     patterns += 1;
+                    // Only the first entry beyond the maximum is reported.
                     if patterns == MAX_PATTERNS + 1 {
                         check.problem(
                             at,
@@ -448,6 +452,7 @@ fn quotas(
 ) -> Vec<Quota> {
     let at = written.as_ref().map_or(at, |written| written.referenced);
     let quotas = limits::quotas(check, written, at, field, Profile::none());
+    // An empty list is no error here: the limits may all be in dollars, or their errors are already reported.
     if let Err(error) = crate::Callers::check("caller", &quotas)
         && !quotas.is_empty()
     {

@@ -50,6 +50,7 @@ pub(super) fn address(base: &str, model: &str, version: Option<&str>) -> Address
     let resource = before(base, "/openai");
     let is_dated = version.starts_with("20");
     let responses = azure_responses(resource, version);
+    // A deployment name in the URL takes precedence over the model's name.
     let whole = base.split_once("/openai/deployments/").and_then(|(_, rest)| rest.split('/').next());
 
     let base = if !is_dated || is_v1(base) {

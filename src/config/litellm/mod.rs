@@ -430,6 +430,7 @@ impl<'a> Reader<'a> {
 
         let mut deployment = self.with_terms(entry, deployment, base_model.as_deref());
         deployment.max_parallel_requests = self.max_parallel_requests(entry, &deployment);
+        // Daily limits are added after `with_terms`, which rebuilds each quota as a limit per minute.
         let daily = self.daily(entry);
         if !daily.is_empty() {
             deployment.quotas.retain(|quota| *quota != limits::no_limit());
@@ -444,6 +445,7 @@ impl<'a> Reader<'a> {
             return Err(None);
         }
 
+        // The other providers of a wildcard get copies of the deployment, which share its limit.
         let others = upstreams.into_iter().map(|resolved| Deployment {
             id: format!("{}/{}", deployment.id, resolved.access.provider.as_deref().unwrap_or_default()),
             upstream: resolved.base,

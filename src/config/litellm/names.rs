@@ -34,11 +34,13 @@ impl<'a> Reader<'a> {
         if named != "*" {
             return Ok(provider::of_pattern(named).into_iter().collect());
         }
+        // The providers are not chosen by their key variables if the entry has its own URL or key, or in an offline check.
         if base.is_some() || entry.param("api_key").is_some() || self.is_offline {
             return Ok(vec!["openai", "anthropic"]);
         }
 
         let mut found: Vec<provider::Provider> = Vec::new();
+        // A provider that prefixes short model names cannot use a wildcard. Names with the same URL and keys count once.
         for provider in provider::all().filter(|one| one.model.is_empty() && self.default_url(one).is_ok()) {
             if self.variable(&provider.keys).is_some()
                 && !found.iter().any(|other| (&other.base, &other.keys) == (&provider.base, &provider.keys))
@@ -74,6 +76,7 @@ impl<'a> Reader<'a> {
         let aliases = self.file.map("router_settings").map("model_group_alias");
         let fallbacks = Arc::clone(&self.fallbacks);
         let mentioned: BTreeSet<&str> = fallbacks.keys().chain(fallbacks.targets()).collect();
+        // A name that only a wildcard matches gets deployments of its own, which carry that name's fallbacks.
         for name in mentioned {
             if !name.contains('*') && aliases.any(name).is_none() && !self.paused.contains(name) {
                 self.serve_as(name, name);
@@ -92,6 +95,7 @@ impl<'a> Reader<'a> {
         // An alias replaces a model with the same name.
         let all = self.read.deployments.iter().enumerate();
         let hidden: Vec<bool> = all.map(|(i, one)| i < named && aliases.any(&one.model).is_some()).collect();
+        // `weights` is parallel to `deployments`, so both lose the same positions.
         let mut kept = hidden.iter();
         self.read.deployments.retain(|_| kept.next() != Some(&true));
         let mut kept = hidden.iter();

@@ -31,6 +31,7 @@ pub(super) fn disable_proxy_switch(file: Map<'_>, variables: &mut BTreeMap<Strin
     const NAME: &str = "USE_LITELLM_PROXY";
     let written = text_of(&file.map("environment_variables").any(NAME)?.value);
     let value = variables.get_mut(NAME).filter(|value| value.eq_ignore_ascii_case("true"))?;
+    // The two are equal only if the file has the literal text, which stays in force.
     if written.as_ref() == Some(value) {
         return None;
     }

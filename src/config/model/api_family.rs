@@ -47,9 +47,11 @@ impl Deployment {
             None if name_by_url(&self.upstream.to_string()).is_some() && !model.contains("claude") => ApiFamily::OpenAi,
             None if !path.ends_with("/v1") || path.ends_with("/openai/v1") => return None,
             None if of_model(model).or_else(|| of_pattern(model)) == Some("openai") => ApiFamily::OpenAi,
+            // An unknown upstream at `/v1` may have OpenAI's or Anthropic's API, but none of the others.
             None => return (!matches!(family, ApiFamily::OpenAi | ApiFamily::Anthropic)).then_some(false),
         };
 
+        // The URL of a compatible API adds that API's family to the provider's own.
         Some(match family {
             ApiFamily::OpenAi if self.has_openai_path() => true,
             ApiFamily::Anthropic if path.ends_with("/anthropic/v1") => true,

@@ -238,6 +238,7 @@ impl SharedLimits {
     /// Compares a deployment with the first one that has the same limit id. Returns an error message if their limits or
     /// classes differ, and another if their modes differ.
     pub(in crate::config) fn differences(&mut self, deployment: &Deployment) -> (Option<String>, Option<String>) {
+        // Compare the limits without their order, and without the buckets that a provider's profile pairs with them.
         let mut quotas = deployment.quotas.clone();
         quotas.retain(|quota| !is_paired_bucket(*quota, deployment.quotas.iter().copied()));
         quotas.sort();

@@ -49,6 +49,7 @@ impl Fallbacks {
         let mut is_complete = true;
         let mut for_any = Vec::new();
         for item in items {
+            // `{ model: [...] }` is the rule of a model named `model`, whereas `{ model: NAME }` is a target.
             match item {
                 Value::Object(rules) if rules.get("model").is_none_or(Value::is_array) => {
                     for (model, targets) in rules {
@@ -99,6 +100,7 @@ impl Fallbacks {
         chain.split_off(1)
     }
 
+    /// Appends the fallbacks of `model`, up to `depth` levels deep. `chain` starts with the requested model.
     fn follow(&self, model: &str, depth: usize, chain: &mut Vec<String>) {
         let Some(depth) = depth.checked_sub(1) else { return };
         let rule_of = |model: &str| self.own_rule(model).or_else(|| self.own_rule(self.aliases.get(model)?));

@@ -154,6 +154,7 @@ fn server(variable: &'static str, text: &str) -> Result<ProxyServer, String> {
         None => format!("{scheme}://{rest}"),
     };
 
+    // hyper-util's parser is reachable only through a matcher, so ask one for the proxy of an arbitrary URL.
     let found = Matcher::builder().all(url).build_lossy().intercept(&Uri::from_static("http://any.invalid/"));
     let found = found.filter(|found| has_valid_host_and_port(found.uri()));
     let found = found.ok_or_else(|| format!("{variable} is not a URL like http://user:password@proxy.example:3128"))?;
@@ -228,6 +229,7 @@ impl NoProxy {
             }
         }
 
+        // The proxy is a dummy. A host is on the list if the matcher does not intercept it.
         let matcher = |list: Vec<String>| Matcher::builder().all("any.invalid").no(list.join(",")).build_lossy();
         let matchers = lists.into_iter().map(|(port, list)| (port, matcher(list))).collect();
         Self { variable, text: Some(Secret::new(text)), matchers: Arc::new(matchers) }
@@ -251,6 +253,7 @@ fn entry(written: &str) -> Option<(String, Option<u16>)> {
         return (bits <= max_bits).then(|| (format!("{address}/{bits}"), None));
     }
 
+    // The last colon of an IPv6 address without brackets does not start a port.
     let (host, port) = match text.rsplit_once(':') {
         Some((host, port)) if host.ends_with(']') || !host.contains(':') => (host, Some(port.parse().ok()?)),
         _ => (text, None),

@@ -36,6 +36,7 @@ impl Deployment {
         let model = self.upstream_model.as_ref().unwrap_or(&self.model);
         let is_claude = self.is_vertex() && model.starts_with("claude");
         let api = if is_claude { NativeApi::ClaudeOnVertex } else { NativeApi::Gemini };
+        // Vertex AI serves third-party `-maas` models through its OpenAI-compatible API.
         (is_google && !model.ends_with("-maas")).then_some(api)
     }
 
@@ -48,6 +49,7 @@ impl Deployment {
 
     /// Returns whether the host is Vertex AI's for this location.
     pub(crate) fn is_at_location(&self, location: &str) -> bool {
+        // The host is `LOCATION-aiplatform.googleapis.com`, and has no prefix for the location `global`.
         let before = self.upstream.host().and_then(|host| host.strip_suffix("aiplatform.googleapis.com"));
         before.is_some_and(|before| before.strip_suffix('-').unwrap_or("global") == location)
     }
@@ -82,6 +84,7 @@ impl Deployment {
         !self.access.is_native_only && !lacks_path
     }
 
+    /// Returns whether requests of a native API may be sent here. An unknown upstream may have any API.
     pub(crate) fn serves_native(&self, api: NativeApi) -> bool {
         let is_unknown = self.provider == Profile::none()
             && self.access.provider.as_ref().is_none_or(|provider| provider == "litellm_proxy")
@@ -129,6 +132,7 @@ impl Deployment {
     }
 }
 
+/// Returns whether a path ends in `/locations/LOCATION`, as on Vertex AI.
 fn is_location(path: &str) -> bool {
     path.rsplit('/').nth(1) == Some("locations")
 }

@@ -129,6 +129,7 @@ impl TlsFiles {
 /// The files whose change reloads the configuration, each with a hash of its content.
 type Watch<'a> = &'a mut Vec<(PathBuf, Option<u64>)>;
 
+/// Reads a file and adds it to `watch`, even if it cannot be read.
 fn read(path: &str, watch: Watch<'_>) -> Result<Vec<u8>, FileError> {
     // An error would quote the path, which here may be a private key.
     if path.contains("-----BEGIN") {

@@ -96,6 +96,7 @@ pub(in crate::config) fn with_default(body: Bytes, path: &str, name: &str, json:
 
     let value = || serde_json::from_str::<Value>(json).unwrap_or_default();
     let is_cap = CAPS.contains(&name);
+    // Tools in the format of chat completions have a `function` object, and are sent to no other endpoint.
     let has_chat_tools =
         || COUNTED.contains(&name) && (value()["function"].is_object() || value()[0]["function"].is_object());
 
@@ -110,6 +111,7 @@ pub(in crate::config) fn with_default(body: Bytes, path: &str, name: &str, json:
     }
 
     if is_cap {
+        // The caller's own maximum stays in force, under whichever name it is set.
         if CAPS.iter().any(|cap| field(&body, cap).is_some()) {
             return body;
         }

@@ -57,6 +57,7 @@ pub(crate) fn missing<'a>(deployments: impl Iterator<Item = &'a Deployment>) -> 
     let mut missing: BTreeMap<_, (&Profile, Vec<&str>)> = BTreeMap::new();
     for deployment in deployments {
         if let Some(profile) = matching_profile(deployment) {
+            // Only deployments from a LiteLLM file have `access.provider`.
             let is_litellms = deployment.access.provider.is_some();
             let model = deployment.upstream_model.as_deref().unwrap_or(&deployment.model);
             let output = profile.output_weight([model]).unwrap_or(profile.counting.output);

@@ -133,6 +133,7 @@ const ON_BEDROCK: [&str; 6] = ["ai21", "amazon", "anthropic", "cohere", "meta", 
 
 /// Infers the provider from a model name that has no provider prefix.
 pub(in crate::config) fn of_model(name: &str) -> Option<&'static str> {
+    // A fine-tuned model is named `ft:BASE:...`, and has the provider of its base model.
     let name = name.strip_prefix("ft:").map_or(name, |tuned| tuned.split(':').next().unwrap_or(tuned));
     if name.starts_with("claude-") {
         return Some("anthropic");
@@ -147,6 +148,7 @@ pub(in crate::config) fn of_model(name: &str) -> Option<&'static str> {
 
     let is_member =
         |part: &str| MEMBERS.contains(&part) || part.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
+    // A family that ends in a dot, such as `gpt-5.`, continues with a minor version instead of a dash.
     let is_openais = name == "chatgpt-4o-latest"
         || FAMILIES.into_iter().any(|family| match name.strip_prefix(family) {
             Some(rest) if family.ends_with('.') => rest.split('-').all(is_member),

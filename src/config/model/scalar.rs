@@ -61,6 +61,7 @@ pub(crate) fn placeholder(key: &str) -> Option<String> {
         Some(name.trim_matches(QUOTES))
     })?;
 
+    // Reduce `{{ env.NAME }}` and `${NAME:-default}` to the name.
     let name = name.trim().trim_start_matches("env.").split([':', '-']).next().unwrap_or_default();
     let is_name = !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
     is_name.then(|| format!("would be sent literally. To read an environment variable, write os.environ/{name}"))

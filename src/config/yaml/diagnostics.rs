@@ -71,6 +71,7 @@ pub(in crate::config) fn parse_with<T: DeserializeOwned + Default>(
 
         let at = error.location().filter(|at| at.line() > 0);
         let problem = problem(&rest, name, &error, at);
+        // The same error again means that removing the field did not help.
         if problems.contains(&problem) {
             break;
         }
@@ -161,6 +162,7 @@ fn without_field(text: &str, at: Location) -> Option<String> {
         return None;
     }
 
+    // Keep a list item's dash, and blank lines instead of deleting them, so that later errors keep their line numbers.
     let kept = line[..depth].trim_end().to_owned();
     lines[first] = kept;
     for line in &mut lines[first + 1..] {
@@ -191,6 +193,7 @@ pub(in crate::config) fn explain(message: &str, field: &str) -> String {
             _ => "is not a mapping. Write { name: value }, or one field per line below it".into(),
         };
     }
+    // In `{ amount: 100,000 }`, YAML reads `000` as another field.
     if !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_digit()) {
         return "looks like part of a number with a comma. Write only digits, such as 100000".into();
     }

@@ -100,6 +100,7 @@ pub(in crate::config) fn quotas_and_buckets(
     (quotas, buckets)
 }
 
+/// Returns whether a limit has `kind` or one of its options, so that the provider's default kind does not apply.
 fn names_kind(limit: &Limit) -> bool {
     limit.kind.is_some() || limit.parts.is_some() || limit.burst.is_some() || limit.time_zone.is_some()
 }
@@ -155,6 +156,7 @@ fn quota(section: &mut Section<'_, '_>, written: Limit, profile: &Profile) -> Op
     Some(if written.at_once { quota.at_once() } else { quota })
 }
 
+/// Parses a window kind. `beside` has the options that are written next to `kind` instead of inside it.
 fn kind(written: Option<Spanned<Tree>>, beside: [(&str, Option<Spanned<Tree>>); 3]) -> Result<WrittenKind, String> {
     let json = |tree: Spanned<Tree>| json_of(&tree.value);
     let beside: Vec<_> = beside.into_iter().filter_map(|(name, value)| Some((name, json(value?)))).collect();
@@ -221,6 +223,7 @@ fn budget(check: &mut Check<'_>, limit: &Spanned<Limit>, field: &str) -> Option<
         window => section.get("window", window, duration),
     };
 
+    // Only a bucket without `burst` is incomplete. Its size is then the amount.
     let burst = NonZeroU64::new(amount?.micros()).unwrap_or(NonZeroU64::MIN);
     let kind = kind.complete().unwrap_or(WindowKind::Bucket { burst });
     let budget = Budget::new(amount?, window?, kind).map_err(|error| {

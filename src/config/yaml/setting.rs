@@ -32,6 +32,7 @@ pub(in crate::config) struct Setting {
     pub(in crate::config) field: String,
 }
 
+/// The validation of one file, with the errors and warnings that it has found so far.
 pub(in crate::config) struct Check<'a> {
     name: &'a str,
     /// `None` in an offline check, which reads neither environment variables nor other files.
@@ -87,6 +88,7 @@ impl Check<'_> {
     }
 
     pub(in crate::config) fn place(&self, at: Location) -> String {
+        // Lines count from 1. Line 0 means that the location is unknown.
         if at.line() == 0 { self.name.to_owned() } else { format!("{}:{}:{}", self.name, at.line(), at.column()) }
     }
 

@@ -95,6 +95,7 @@ impl ModelGroups {
             return Vec::new();
         }
 
+        // Reversed, so that the map keeps the first deployment of each model.
         let serving = BTreeMap::from_iter(all.iter().rev().map(|deployment| (deployment.model.as_str(), *deployment)));
         let group_of = |model: &str| self.of(model, serving.get(model).copied(), all.iter().copied());
         let in_use = BTreeSet::from_iter(all.iter().flat_map(|deployment| self.at(deployment)));

@@ -69,6 +69,7 @@ impl Callers {
             self.issuers.iter().filter(|issuer| !has_rule(issuer.labels().chain([KEY, MODEL]).collect(), None));
         let issuers = Vec::from_iter(issuers).into_iter();
 
+        // One listed value is enough for a key to count as limited, even in a rule with several labels.
         let listed = listing.iter().flat_map(|rule| rule.only.iter().flat_map(|values| rule.labels.iter().zip(values)));
         let listed: BTreeSet<(&str, &[u8])> = listed.map(|(label, value)| (&**label, &**value)).collect();
         let keys = self.keys.iter().filter(|(hash, key)| {

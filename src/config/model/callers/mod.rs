@@ -79,10 +79,12 @@ impl Callers {
         I: Iterator<Item = &'a Deployment>,
     {
         let mut covers_all = self.keys.values().any(|key| !key.budgets.is_empty());
+        // The models and groups that have a budget, as pairs of a label and a value, which may be a pattern.
         let mut listed = BTreeSet::new();
         for rule in self.rules_at(Timestamp::now()).filter(|rule| !rule.budgets.is_empty()) {
             let is_selective =
                 |label: &String| self.model_groups.define(label) || (label == MODEL && !rule.only.is_empty());
+            // A selective rule without `only` has the label `model_group`, so it covers every group.
             match rule.labels.iter().position(is_selective) {
                 Some(_) if rule.only.is_empty() => _ = listed.insert((MODEL_GROUP, &b"*"[..])),
                 Some(at) => listed.extend(rule.only.iter().map(|values| (&*rule.labels[at], &values[at][..]))),
@@ -248,6 +250,7 @@ impl Callers {
         let mut warnings = Vec::from_iter(self.unknown_models_warning(path, &deployments));
         warnings.extend(self.model_groups.warnings(path, &deployments));
 
+        // With a wildcard, the names under which requests are charged cannot be listed.
         if deployments.iter().any(|deployment| deployment.access.wildcard.is_some()) {
             return warnings;
         }
@@ -259,6 +262,7 @@ impl Callers {
         let warning = |(i, rule): (usize, &PerCallerRule)| {
             let at = rule.labels.iter().position(|label| label == MODEL)?;
             let unknown = rule.list(|values| {
+                // The names are sorted, so if any name matches, the first one at or after the prefix does.
                 let first = models.range(prefix(MODEL, &values[at]).unwrap_or(&values[at]).to_vec()..).next();
                 !first.is_some_and(|model| value_matches(MODEL, &values[at], model))
             })?;
@@ -284,6 +288,7 @@ struct Possible<'a> {
 
 impl<'a> Possible<'a> {
     fn new(callers: &'a Callers, labels: &[String]) -> Self {
+        // Returns `None` for a key that lacks one of the labels. An inner `None` is a value that each request chooses.
         let pattern = |(hash, key): (&'a KeyHash, &'a Arc<KeyEntry>)| -> Option<Vec<Option<&'a [u8]>>> {
             let value = |label: &String| match label.as_str() {
                 KEY => key.headers.is_empty().then_some(Some(&hash[..])),
@@ -329,6 +334,7 @@ pub(crate) fn jwt_can_have(issuers: &[Issuer], groups: &ModelGroups, labels: &[S
         labels.iter().zip(values).all(|(label, value)| match label.as_str() {
             MODEL => true,
             label if groups.define(label) => groups.names().any(|name| value_matches(label, value, name.as_bytes())),
+            // The user is then `ISSUER#NAME`. A pattern can also end before the `#`.
             USER if Issuer::are_several(issuers) && !issuer.shared_names => {
                 value.strip_prefix(issuer.name.as_bytes()).is_some_and(|rest| rest.starts_with(b"#"))
                     || prefix(USER, value).is_some_and(|start| issuer.name.as_bytes().starts_with(start))

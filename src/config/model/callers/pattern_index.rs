@@ -56,6 +56,7 @@ fn lengths(labels: &[String], entry: &LabelValues) -> impl Iterator<Item = Optio
     labels.iter().zip(entry).map(|(label, listed)| prefix(label, listed).map(<[u8]>::len))
 }
 
+/// Cuts each value to its compared length. A pattern and the values that it matches then give the same key.
 fn truncated(values: &[impl AsRef<[u8]>], lengths: &Lengths) -> LabelValues {
     let values = values.iter().map(AsRef::as_ref).zip(lengths);
     values.map(|(value, length)| length.and_then(|length| value.get(..length)).unwrap_or(value).to_vec()).collect()

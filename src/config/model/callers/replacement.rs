@@ -18,12 +18,15 @@ struct RulesWith<'a> {
     by_labels: BTreeMap<&'a [String], SameLabels<'a>>,
 }
 
+/// The rules that share one set of labels.
 #[derive(Default)]
 struct SameLabels<'a> {
+    /// The first rule without `only`.
     general: Option<usize>,
     /// The entries of the rules that do not expire.
     lasting: BTreeMap<&'a LabelValues, usize>,
     patterns: Vec<RulePattern<'a>>,
+    /// Finds positions in `patterns`, which are not positions of rules.
     index: PatternIndex,
 }
 
@@ -45,6 +48,7 @@ impl<'a> RulesWith<'a> {
             }
 
             for pattern in rule.patterns() {
+                // If a lasting and an expiring rule list the same pattern, the expiring one applies.
                 if let Some(RulePattern { rule: twin, .. }) =
                     same.patterns.iter_mut().find(|other| other.entry == pattern)
                 {
@@ -76,6 +80,7 @@ impl<'a> RulesWith<'a> {
         }
 
         for entry in &rule.only {
+            // A lasting rule with the same entry gets all these callers.
             if let Some(twin) = same.lasting.get(entry)
                 && *twin != i
             {
@@ -83,6 +88,7 @@ impl<'a> RulesWith<'a> {
                 continue;
             }
 
+            // Otherwise the first pattern that covers the entry gets them, or else the general rule.
             let is_other = |pattern: &RulePattern<'_>| pattern.rule != i && pattern.entry != entry;
             let wider = same.index.matching(entry).filter(|at| is_other(&same.patterns[*at])).min();
             found.insert(wider.map(|at| same.patterns[at].rule).or(same.general));
@@ -136,6 +142,7 @@ impl Callers {
 
     /// Returns a warning for each `only` rule whose calendar differs from the general rule's.
     pub(super) fn time_zone_warnings(&self, path: &Path) -> impl Iterator<Item = String> {
+        // Lists a rule's limits as `((unit, window), time zone)`. The unit `None` stands for dollars.
         let quotas = |rule: &PerCallerRule| {
             let own = rule.quotas.iter().map(|quota| ((Some(quota.unit()), quota.window()), quota.kind().zone()));
             Vec::from_iter(own.chain(rule.budgets.iter().map(|budget| ((None, budget.window()), budget.kind().zone()))))
@@ -199,6 +206,7 @@ impl Callers {
         for budget in &rule.budgets {
             let has_counterpart = budgets.iter().any(|own| own.window() == budget.window());
             if !observed.budgets.contains(budget) && !has_counterpart {
+                // Budgets count millionths of a dollar.
                 let window = self.window_fields(budget.quota(), 1e6);
                 lines.push(format!("{{ unit: usd, amount: {}, {window} }}", budget.amount().dollars()));
             }

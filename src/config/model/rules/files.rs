@@ -120,6 +120,7 @@ impl Scan {
                 seen.extend(real.ancestors().map(Path::to_owned));
                 self.enter(&Node { path: root.into(), real, depth: 0 })?;
             }
+            // The directory may be missing if files beside it were found.
             Err(error) if error.kind() == io::ErrorKind::NotFound && !self.files.is_empty() => {}
             Err(error) => return Err(error),
         }
@@ -147,6 +148,7 @@ impl Scan {
         self.failures.push(RuleFile { path, is_optional: true, bytes: Err(why) });
     }
 
+    /// Adds the entries beside `root` whose names start with its name and a dot. Their depth of 2 makes them optional.
     fn siblings(&mut self, root: &Path) {
         let (Some(parent), Some(name)) = (root.parent(), root.file_name()) else { return };
         let prefix = [name.as_encoded_bytes(), b"."].concat();
@@ -167,6 +169,7 @@ impl Scan {
         }
 
         for (name, at) in entries {
+            // Kubernetes keeps a volume's versions in directories whose names start with `..`.
             let is_internal = name.as_encoded_bytes().starts_with(b"..") && !at.is_file();
             if !(is_internal || self.selection.ignores_dotfiles && is_hidden(&name)) {
                 self.add(directory.path.join(name), &at, directory.depth + 1);
@@ -190,6 +193,7 @@ impl Scan {
     fn read_files(&mut self) -> Vec<RuleFile> {
         let is_yaml = |file: &Node| file.path.extension().is_some_and(|end| end == "yaml" || end == "yml");
         let is_optional = |file: &Node| file.depth > 1 || !is_yaml(file);
+        // Earlier files win conflicts, and a file that several links lead to is listed under its first path.
         self.files.sort_by_cached_key(|file| {
             let hidden = file.path.iter().rev().take(file.depth).any(is_hidden);
             (is_optional(file), hidden, !is_yaml(file), file.depth, file.path.clone())

@@ -229,6 +229,7 @@ impl Merge {
         self.report(kind, &source.origin, "", vec![problem], outcome.into());
     }
 
+    /// Builds one level of the rule tree, and those below it. `before` is the same level of the rules in force.
     fn level<'a>(&mut self, candidates: Vec<Candidate<'a>>, before: Option<&Level>, trail: &mut Trail<'a>) -> Level {
         // Wildcards match in the order in which they are written, so the groups keep that order.
         let mut groups = Vec::<Vec<Candidate<'a>>>::new();
@@ -254,6 +255,7 @@ impl Merge {
     /// Returns the rule for one key and value. `group` has more than one element if there are duplicates.
     fn rule<'a>(&mut self, group: &[Candidate<'a>], before: Option<&Rule>, trail: &mut Trail<'a>) -> Option<Rule> {
         let first = group[0];
+        // Optional documents are sorted last. Their rules compete only if no other document has this key and value.
         let competes = |candidate: &Candidate<'_>| candidate.source.is_optional == first.source.is_optional;
         let last_valid = before.filter(|rule| !rule.is_placeholder).map(Rule::without_children);
         // Among valid duplicates, the version that is in force wins, or else the first.
@@ -265,6 +267,7 @@ impl Merge {
         for (i, candidate) in group.iter().enumerate().filter(|(i, _)| Some(*i) != chosen) {
             let mut kind = Kind::Rule;
             let mut problems = candidate.problems();
+            // An empty key could not be determined, so the rules of such a group are not duplicates of each other.
             if !first.entry.key.is_empty() && i != chosen.unwrap_or(0) {
                 problems.push(candidate.problem("duplicate of another rule with the same key and value"));
                 if candidate.source.is_optional {
@@ -287,11 +290,13 @@ impl Merge {
         let children = group.iter().filter(|candidate| competes(candidate)).flat_map(|&Candidate { entry, source }| {
             entry.children.iter().flatten().map(move |entry| Candidate { entry, source })
         });
+        // If the children of an invalid rule cannot be parsed, those in force are kept.
         let next = match before {
             Some(before) if chosen.is_none() && first.entry.children.is_none() => before.next.clone(),
             _ => self.level(children.collect(), before.map(|rule| &rule.next), trail),
         };
 
+        // A rule without any valid version remains only as a placeholder for its valid children.
         match chosen.map(|i| group[i].entry.rule.clone()).or(last_valid) {
             Some(rule) => Some(Rule { next, ..rule }),
             None if next.0.is_empty() => None,
