@@ -61,6 +61,7 @@ impl SearchCounter {
         self.string.extend_from_slice(&part[..part.len().min(MAX_STRING - self.string.len())]);
     }
 
+    /// Records what a complete string says about a search. An action's type marks the call around it, one level up.
     pub(super) fn end_of_string(&mut self, depth: usize) {
         match (self.field, &self.string[..]) {
             (Field::Type, b"web_search_call") => self.call = Some(depth),

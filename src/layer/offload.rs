@@ -39,6 +39,7 @@ pub async fn offload<T: Send + 'static>(
     };
     let lane_permit = LANES[usize::from(bytes > LARGE)].acquire().await.ok()?;
 
+    // The job owns the permits, because it keeps running if this future is dropped.
     let done = tokio::task::spawn_blocking(move || {
         let _until_done = (turn, lane_permit);
         job()

@@ -98,6 +98,7 @@ impl Refusal {
     /// Renders the error in the format that the API's SDKs expect.
     pub fn response<B: From<String>>(mut self, format: impl Into<ErrorFormat>) -> Response<B> {
         let format = format.into();
+        // `x-should-retry` is only ever set to false. Beside a retry time, it merely prevents a long sleep.
         let is_final = self.headers.contains_key(SHOULD_RETRY) && !self.headers.contains_key(RETRY_AFTER_MS);
         // These SDKs retry every 429, whatever its headers say.
         if is_final && matches!(format, ErrorFormat::Gemini | ErrorFormat::Bedrock) {

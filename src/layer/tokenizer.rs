@@ -89,6 +89,7 @@ impl Tokenizer {
         self.loaded().is_none_or(|loaded| loaded.load(Ordering::Relaxed))
     }
 
+    /// Returns the flag that is set once the encoding's table is loaded, or `None` if the tokenizer needs no table.
     fn loaded(self) -> Option<&'static AtomicBool> {
         static O200K: AtomicBool = AtomicBool::new(!Tokenizer::IS_BUILT_IN);
         static CL100K: AtomicBool = AtomicBool::new(!Tokenizer::IS_BUILT_IN);

@@ -55,6 +55,7 @@ pub(super) struct Conversation {
 impl Conversation {
     pub(super) fn add(&mut self, role: Role, size: NewSizes) {
         match role {
+            // An answer to the model's turn starts the new content again, from that turn on.
             Role::Client => self.new = sum(self.unanswered.take().unwrap_or(self.new), size),
             Role::Model => self.unanswered = Some(sum(self.unanswered.unwrap_or_default(), size)),
             Role::System => {}

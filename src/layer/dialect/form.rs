@@ -55,6 +55,7 @@ pub(super) fn may_repeat(body: &[u8], name: &str) -> bool {
         is_disposition = header.is_some_and(|header| header.eq_ignore_ascii_case(DISPOSITION.as_bytes()))
             || (is_disposition && matches!(line.first(), Some(b' ' | b'\t')));
         if is_disposition {
+            // An encoded name (`name*=`) is not decoded here, so it may be any field's.
             let is_encoded = |text: &str| text.trim_start().to_ascii_lowercase().starts_with("name*");
             let may_name = |text: &&str| is_encoded(text) || parameter(text.trim(), "name").as_deref() == Some(name);
             names += String::from_utf8_lossy(line).split([':', ';']).filter(may_name).count();
@@ -154,6 +155,7 @@ fn parameter(text: &str, wanted: &str) -> Option<String> {
             }
         };
 
+        // The text before `=` may begin with earlier parameters that have no value.
         if name.rsplit(';').next().is_some_and(|name| name.trim().eq_ignore_ascii_case(wanted)) {
             return Some(value);
         }

@@ -112,6 +112,7 @@ fn escape(bytes: &[u8]) -> Option<(char, usize)> {
         [b'\\', b'f', ..] => '\u{c}',
         _ => {
             let first = code_unit(bytes)?;
+            // A code unit that is no character must be the first half of a surrogate pair.
             return match char::from_u32(first.into()) {
                 Some(char) => Some((char, 6)),
                 None => Some((char::decode_utf16([first, code_unit(&bytes[6..])?]).next()?.ok()?, 12)),
@@ -172,6 +173,7 @@ impl<'a> Tokens<'a> {
     /// Like [`Tokens::text`], without measuring the string. It stops only at quotes, which are rarer than escapes.
     fn skip_text(&mut self) -> Option<Text<'a>> {
         let rest = self.json.as_bytes().get(self.at..)?;
+        // A quote is escaped if an odd number of backslashes precedes it.
         let is_unescaped =
             |quote: &usize| rest[..*quote].iter().rev().take_while(|byte| **byte == b'\\').count() % 2 == 0;
         self.at += memchr::memchr_iter(b'"', rest).find(is_unescaped)? + 1;

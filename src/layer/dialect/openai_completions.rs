@@ -103,6 +103,7 @@ impl Texts {
         Some(Self { prompt: Prompt::parse(value)?, count })
     }
 
+    /// Sizes a string, an array of token ids, or a non-empty array of either. Returns `None` for any other value.
     fn read(tokens: &mut Tokens<'_>) -> Option<Self> {
         let first = match tokens.next()? {
             Token::Text(text) => return Some(Self { prompt: Prompt::text(text.length? as u64), count: 1 }),

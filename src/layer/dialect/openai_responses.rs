@@ -91,6 +91,7 @@ impl ReadUsage for OpenAiResponses {
         let report = if last { response.map_or(Report::None, Report::in_response) } else { Report::None };
         let failed = sent.kind == "error" || (sent.kind == "response.failed" && report == Report::None);
 
+        // A size of `u64::MAX` marks a response that goes on in the background.
         let starts_in_background = sent.kind == "response.created" && response.is_some_and(is_in_background);
         let text_bytes = if starts_in_background { u64::MAX } else { sent.delta.map_or(0, |text| text.0) };
         Event { report, text_bytes, only_usage: false, last, failed }

@@ -29,6 +29,7 @@ pub(crate) fn other_models(body: &Bytes, bulk: &Bulk) -> Vec<String> {
 
     let mut entries = list("tools").filter(is_advisor).chain(list("fallbacks")).chain(list("models"));
     let mut names: Vec<String> = entries.by_ref().take(MAX_OTHER_MODELS).map(name).collect();
+    // An empty name stands for the entries that were not read, or for the upstream's own choice of a fallback.
     if entries.next().is_some() || value("fallbacks").is_some_and(|choice| choice.starts_with('"')) {
         names.push(String::new());
     }

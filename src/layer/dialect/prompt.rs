@@ -205,6 +205,7 @@ impl Media {
 }
 
 impl<'a> Part<'a> {
+    /// Adds one field of the object, and notes what it says about the kind of content.
     fn add(&mut self, name: &str, value: Parsed<'a>) {
         let Parsed { mut prompt, word, detail, media, mut syntax, .. } = value;
         match name {
@@ -215,6 +216,7 @@ impl<'a> Part<'a> {
             "image_url" => self.detail = self.detail.or(detail),
             "mimeType" | "mime_type" => self.media = word.map(|word| Media::of(&word.prefix("image/".len()))),
             "source" => self.media = Some(Media::File),
+            // A value without any text, such as `null`, is no marker.
             "cache_control" => prompt.has_cache_marker = prompt.text > 0,
             "data" | "file_data" | "bytes" | "url" if word.is_some() => {
                 prompt.pdfs = word.map(Pdfs::in_text).unwrap_or_default()
@@ -247,6 +249,7 @@ impl<'a> Part<'a> {
         }
     }
 
+    /// Returns the size of the whole object, now that its `type` shows what the payload is.
     fn prompt(self) -> Prompt {
         let payload = match &*self.kind {
             // LiteLLM and some gateways accept a PDF in the place of an image.
@@ -257,6 +260,7 @@ impl<'a> Part<'a> {
             // These two are parts of Gemini's Interactions API.
             "audio" | "document" if self.has_uri => self.payload.with_unseen(),
             "document" if self.has_mime_type => self.payload.packed(1),
+            // Parts of the payload may already count as files. All of its bytes count as audio.
             "input_audio" | "audio" => Prompt::text(self.payload.packed(1).files).packed(AUDIO_BYTES_PER_TOKEN),
             "base64" | "redacted_thinking" | "audio_url" => self.payload.packed(1),
             // A video has no upper bound, whether it is inline or referenced.

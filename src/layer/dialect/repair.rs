@@ -32,6 +32,7 @@ pub fn repair_json_in_place(body: &mut [u8]) -> Option<usize> {
     let mut is_changed = start > 0;
     while let Some(plain) = body.get(at..).and_then(|rest| memchr::memchr(b'\\', rest)) {
         at += plain;
+        // A surrogate pair is skipped whole. Other escapes skip two bytes, so that an escaped backslash starts none.
         at += match code_unit(&body[at..]) {
             Some(0xd800..=0xdbff) if matches!(code_unit(&body[at + 6..]), Some(0xdc00..=0xdfff)) => 12,
             Some(0xd800..=0xdfff) => {

@@ -28,6 +28,7 @@ pub(crate) fn forbidden_tool_model(body: &Bytes, bulk: &Bulk, allows: &dyn Fn(&s
     })
 }
 
+/// Returns the first rejected model in a JSON value. `field` is the name of the field that has it, in lower case.
 fn search(field: &str, value: &str, depth: usize, allows: &dyn Fn(&str) -> bool) -> Option<String> {
     if depth > MAX_DEPTH {
         return Some("(nested too deeply)".into());

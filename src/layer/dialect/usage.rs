@@ -241,6 +241,7 @@ fn compaction(fields: &Fields<'_>) -> Result<Option<Compaction>, Lie> {
     if sum.is_some_and(|sum| sum.prompt.max(sum.output) > MAX_TOKENS) { Err(Lie) } else { Ok(sum) }
 }
 
+/// Reads a usage object by the field names of all APIs.
 fn tally(fields: &Fields<'_>) -> Result<Tally, Lie> {
     // Cached tokens are part of the input. If this field cannot be read, no token counts as cached.
     let cached = ["prompt_tokens_details", "input_tokens_details"].iter().find_map(|details| {

@@ -60,6 +60,7 @@ where
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
         let response = self.0.shared.clone().serve(self.0.take_ready(), request);
+        // `LateUsage` reads on for a moment if the client leaves just before a stream's usage.
         let boxed = |body: Answer<A>| match body {
             Either::Left(metered) => LateUsage::new(metered).boxed_unsync(),
             rejection => rejection.boxed_unsync(),

@@ -104,6 +104,7 @@ impl Deployment {
             tokenizer: Tokenizer::of_model(model),
             ..Metering::default()
         });
+        // A `wait` that differs from the preset's was chosen by the program, so it applies to bursts too.
         let burst_wait = options.burst_wait.or_else(|| {
             let preset = handle.preset()?.values();
             let wait = handle.policy().wait;

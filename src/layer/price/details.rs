@@ -81,6 +81,7 @@ impl Details {
         // These are the ends of JSON strings, which may be at any depth. Quotes within a prompt's text are escaped.
         let chunks = bulk.chunks(body.clone());
         let has = |end: &str| chunks.iter().any(|chunk| memchr::memmem::find(chunk, end.as_bytes()).is_some());
+        // The escapes are those of `1`, `2` and `h`, which could hide a lifetime from this search.
         let may_cache_long =
             prices_long_cache && ["1h\"", "12h\"", "24h\"", "\\u0031", "\\u0032", "\\u0068"].into_iter().any(has);
         let may_have_audio =
@@ -158,6 +159,7 @@ impl Details {
         self.is_us_only = name(region).map_or(self.is_us_only, |region| region.eq_ignore_ascii_case("us"));
     }
 
+    /// Reads the tokens of each specially priced kind. Of several names for one count, the largest value applies.
     fn tokens(&mut self, usage: &Value) {
         let details =
             |names: [&str; 2]| names.iter().find_map(|name| usage.get(name).filter(|value| value.is_object()));

@@ -86,6 +86,7 @@ impl Prices {
         })?;
 
         let Self { mut models, mut aliases, mut highest } = Self::default();
+        // In LiteLLM's file, `sample_spec` describes the format and is no model.
         for (name, entry) in entries.into_iter().filter(|(name, _)| name != "sample_spec") {
             let Ok(entry) = serde_json::from_str::<Map<String, Value>>(entry.get()) else { continue };
             if let Some(target) = entry.get("alias_of").and_then(Value::as_str) {
@@ -152,6 +153,7 @@ impl Prices {
         of(is_variant).or_else(|| of(serves))
     }
 
+    /// Returns the provider and the listing of a model, by the lookup of [`Self::find`].
     fn entry(&self, provider: Option<&str>, model: &str) -> Option<&(String, Listing)> {
         let model = self.resolve(provider, model).unwrap_or(model).to_lowercase();
         let bare = provider.and_then(|provider| model.strip_prefix(provider)?.strip_prefix('/')).unwrap_or(&model);
@@ -203,6 +205,7 @@ pub(super) fn base_name(model: &str) -> &str {
 /// Returns the name of the model that this one is a snapshot, a fine-tuned version or a regional profile of.
 fn without_version<'a>(provider: &str, model: &'a str) -> Option<&'a str> {
     if model.starts_with("ft:") {
+        // The name is `ft:MODEL:ORGANIZATION:SUFFIX:ID`, and its price is that of `ft:MODEL`.
         return model.rsplitn(4, ':').nth(3);
     }
     if let Some(rest) = profile_model(model) {
@@ -238,6 +241,7 @@ fn scheduled_listing(entry: &Map<String, Value>) -> Option<Listing> {
         return listing(entry);
     };
     let Some(changes) = schedule(changes) else {
+        // An invalid schedule is ignored and reported. A free model then has no price, because it may not stay free.
         let Listing::Tokens(mut price) = listing(entry)? else { return Some(Listing::Other) };
         Arc::make_mut(&mut price)
             .unapplied
@@ -271,6 +275,7 @@ fn is_unapplied(name: &str, value: &Value) -> bool {
         && number(value) != Some(0.0)
 }
 
+/// Reads an entry without its schedule. Returns `None` if a rate is invalid, or a required one is missing.
 fn listing(entry: &Map<String, Value>) -> Option<Listing> {
     let mode = entry.get("mode").and_then(Value::as_str);
     let rate = |name: &str| Rate::per_token(number(entry.get(name)?)?);

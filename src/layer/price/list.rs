@@ -74,6 +74,7 @@ impl PriceList {
             price.and_then(|price| price.reasons).or(cannot_reason(name).then_some(false))
         };
         let own = if self.is_router() { None } else { reasons(&self.model, Some(&self.own)) };
+        // The result is false only if one of the two models is known not to reason, and neither is known to.
         own.max(reasons(reported, self.listed(reported))).unwrap_or(true)
     }
 

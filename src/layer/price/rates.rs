@@ -205,6 +205,7 @@ impl Price {
             return self.rate(Part::Output, tier, prompt);
         }
 
+        // The range ends before `prompt`, because a threshold must be exceeded. Threshold 0 applies to an empty prompt.
         let applying = self.rates.range((part, 0, Tier::Standard)..(part, prompt.max(1), Tier::Standard));
         match applying.rev().find(|((.., of), _)| [tier, Tier::Standard].contains(of)) {
             Some((_, rate)) => *rate,

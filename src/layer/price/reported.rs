@@ -74,6 +74,7 @@ impl Reported {
         }
     }
 
+    /// Reads `usage.iterations`: the steps that are billed beside the top-level usage, and the fallback that answered.
     fn read_steps(&mut self, steps: &[Value]) {
         let model = |step: &Value| step["model"].as_str().unwrap_or_default().to_owned();
         let fallback = steps.iter().rfind(|step| step["type"] == "fallback_message").map(model);
@@ -83,6 +84,7 @@ impl Reported {
             let count = |name: &str| step[name].as_u64().filter(|tokens| *tokens <= MAX_TOKENS).unwrap_or(0);
             let name = model(step);
             let output = count("output_tokens");
+            // If a fallback has answered, the attempts of all other models were declined. Those with output are billed.
             let was_declined = output > 0 && fallback.as_ref().is_some_and(|last| *last != name);
             let model = match step["type"].as_str()? {
                 "message" if was_declined && first.as_ref() == Some(&name) => None,
@@ -113,6 +115,7 @@ fn cost(usage: &Value) -> Option<Usd> {
         dollars += usage["cost_details"]["upstream_inference_cost"].as_f64()?;
     }
 
+    // Rounding first keeps a floating-point error from adding a millionth of a dollar.
     let micros = ((dollars * 1e12).round() as u64).div_ceil(1_000_000);
     (micros > 0 && dollars <= MAX_COST).then(|| Usd::from_micros(micros))
 }

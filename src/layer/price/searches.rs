@@ -49,6 +49,7 @@ impl Searches {
         self.has_other_tools |= OTHER_TOOLS.split(' ').any(|name| memmem::find(json, name.as_bytes()).is_some());
 
         let Some(at) = memmem::find(json, b"\"search_context_size\"") else { return };
+        // Split at quotes, the parts are an empty one, the name, the colon and the value.
         let value = json[at..].split(|byte| *byte == b'"').nth(3);
         self.context_size = CONTEXT_SIZES.iter().position(|size| Some(size.as_bytes()) == value).unwrap_or(0) as u8;
     }
@@ -68,6 +69,7 @@ impl Searches {
             self.streamed_calls = self.streamed_calls.saturating_add(1);
         }
 
+        // The same searches can be reported several times, so counts are not added. An absurd count is ignored.
         let raise = |count: &mut u16, to: u64| *count = u16::try_from(to).unwrap_or(0).max(*count);
         raise(&mut self.calls, outer[ELIDED][0].as_u64().unwrap_or(0));
         raise(&mut self.google_queries, outer[ELIDED][1].as_u64().unwrap_or(0));

@@ -68,6 +68,7 @@ impl LimitFormat {
             }
             Self::Anthropic => ANTHROPIC.iter().filter_map(parse).collect(),
             Self::Utilization => {
+                // Azure passes a request on to another deployment when the provisioned capacity is full.
                 let spilled = headers.get("x-ms-is-spilled-over").is_some_and(|value| value.as_bytes() == b"true");
                 let used = headers.get("azure-openai-deployment-utilization").and_then(|value| value.to_str().ok());
                 let used = used.and_then(|used| used.trim().trim_end_matches('%').trim_end().parse::<f64>().ok());

@@ -179,6 +179,7 @@ impl Profile {
             return None;
         }
 
+        // Such a provider reports only a percentage, so the configured limit stands for its capacity.
         let bought = if self.limit_format == LimitFormat::Utilization { tokens_per_minute(handle) } else { 0 };
         let mut reported = self.limit_format.in_headers(headers, self.refills, bought);
         if reported.is_empty() {
@@ -189,6 +190,7 @@ impl Profile {
             handle.rejections().end_series();
         }
 
+        // Most requests have no snapshot of the fleet's usage. A 429 always needs one, so it is taken now.
         let mark = mark.or_else(|| refusal.map(|_| handle.mark_now()));
         if refusal.is_some()
             && reported.is_empty()

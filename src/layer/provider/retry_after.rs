@@ -44,6 +44,7 @@ pub fn copy_from_body<B>(response: &mut Response<B>, body: &str) {
 
 fn in_body(body: &str) -> Option<Duration> {
     let body: serde_json::Value = serde_json::from_str(body).ok()?;
+    // The error may be the first element of an array.
     let error = &body.get(0).unwrap_or(&body)["error"];
 
     let mut details = error["details"].as_array().into_iter().flatten();
@@ -53,6 +54,7 @@ fn in_body(body: &str) -> Option<Duration> {
         return Some(delay);
     }
 
+    // This turns "7 seconds" into "7s", which is a duration in Go's format.
     let message = error["message"].as_str()?.to_ascii_lowercase().replace(" second", "s ");
     let (_, rest) =
         ["try again in ", "retry in ", "retry after "].iter().find_map(|phrase| message.split_once(phrase))?;

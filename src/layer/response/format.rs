@@ -16,6 +16,7 @@ use crate::layer::dialect::{Call, Report};
 /// Removes `content-length` from a stream, because dropping an event changes the length.
 pub fn form(status: StatusCode, headers: &mut HeaderMap, charge: &mut impl Settle, call: &Call) -> Form {
     charge.observation().responded(Some(status.as_u16()));
+    // A 408 may be a gateway's own timeout, behind which the model has run.
     if status.is_client_error() && status != StatusCode::REQUEST_TIMEOUT {
         charge.finish(Ending::Rejected);
     }

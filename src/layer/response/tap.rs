@@ -63,6 +63,7 @@ impl<B: Body<Data = Bytes> + Unpin, F: FnMut(&[u8], Report) + Unpin> Body for Ta
         if let Some(bytes) = frame.iter().flatten().find_map(Frame::data_ref) {
             form.read(sink, &OpenAiResponses, bytes.clone());
         }
+        // With a known length, the client has everything after the last byte, and the body may not be polled again.
         if frame.is_none() || inner.size_hint().exact() == Some(0) {
             form.ended(sink, &OpenAiResponses);
         }

@@ -20,6 +20,7 @@ const IMAGES: [&str; 2] = ["inputImage", "images"];
 
 /// Returns whether the body of an `InvokeModel` request is that of an embedding model.
 pub(super) fn is_request(fields: &Fields<'_>) -> bool {
+    // Requests to generate text can have some of the same fields, such as Titan's `inputText`.
     let has = |name: &&str| fields.get(name).is_some();
     INPUTS.iter().chain(&IMAGES).any(has) && !["textGenerationConfig", "prompt", "messages"].iter().any(has)
 }

@@ -125,6 +125,7 @@ impl PageCounter {
         true
     }
 
+    /// Passes decoded bytes to the open object stream, or else to the scanner, until all of them are read.
     fn read(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             if let Some(stream) = &mut self.stream {

@@ -57,6 +57,7 @@ impl Scanner {
                 State::Name { start, length: length + 1, is_type }
             }
             State::Name { start, length, is_type } => {
+                // The byte that ends a name may begin the next one, so it is read again in the new state.
                 self.state = self.after_name(&start[..length], is_type);
                 self.after(byte)
             }
