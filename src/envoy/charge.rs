@@ -29,6 +29,7 @@ impl<'a> Reservation<'a> {
 
     /// Reserves the hits, waiting for other pods if they hold the quota.
     pub(super) async fn acquire(&mut self) {
+        // Only a refund fits before it is acquired.
         if self.fits {
             return;
         }
@@ -60,6 +61,7 @@ impl<'a> Reservation<'a> {
 
     /// Charges or releases the hits of a call that is rejected.
     pub(super) fn reject(mut self, charge: Charge) {
+        // Count the rejection for any silent peers that caused it.
         if let Some(denied) = &self.denied {
             self.caller.attribute(denied, claim(self.hits));
         }
@@ -90,6 +92,7 @@ impl Drop for Reservation<'_> {
 /// Checks that usage is at most the limit. Envoy makes this zero-hit check before a request whose real cost it
 /// reports afterwards.
 async fn check_within_limit(caller: &Caller) -> Result<(), Denied> {
+    // Reserve one hit and refund it. If that fails without any debt, exactly nothing is left, which still passes.
     match caller.acquire_once(claim(1)).await {
         Ok(_refunded) => Ok(()),
         Err(CallerDenied { denied: Denied::Exhausted { standing, .. }, .. }) if standing.debt == 0 => Ok(()),

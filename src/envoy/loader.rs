@@ -67,6 +67,7 @@ impl Loader {
             files.entry(file).or_default().push(report);
         }
 
+        // Dropping a file's entry removes its problems from the status.
         state.shown.retain(|file, _| files.contains_key(file.as_str()));
         for (file, reports) in &files {
             let mut lines: Vec<String> = reports.iter().take(MAX_LINES).map(|report| report.summary()).collect();

@@ -171,6 +171,7 @@ impl Service {
         self.decide(request).await.inspect_err(|_| self.metrics.count_error())
     }
 
+    /// Matches, charges and reports a call. Its vectors, except `shown`, have one element for each descriptor.
     async fn decide(&self, request: &Request) -> Result<RateLimitResponse, ServiceError> {
         let began = Instant::now();
         let known = self.active.read().ignore_poison().clone().ok_or(ServiceError::NoRules)?;
@@ -190,6 +191,7 @@ impl Service {
             found.push(known.limit_of(&request.domain, descriptor)?);
         }
 
+        // A matched rule can name other rules that it replaces. Those are ignored for this whole request.
         let replaced = found.iter().flatten().flat_map(|found| found.limit.replaces.iter().cloned());
         let replaced: HashSet<String> = replaced.collect();
         let is_unlimited = found.iter().map(|found| found.as_ref().is_some_and(|found| found.limit.rate.is_none()));
@@ -203,6 +205,7 @@ impl Service {
 
         let (fit, is_admitted) = self.charge(&known.rules, request, &counted, &is_unlimited).await;
 
+        // The response reports what the fleet has left, so refresh those figures. All other descriptors report 0.
         let shown = counted.iter().zip(&fit).filter(|(_, fits)| **fits).filter_map(|(counted, _)| counted.as_ref());
         let shown: Vec<&Caller> =
             shown.filter(|counted| counted.rate.hits > 0).map(|counted| &counted.caller).collect();
@@ -212,6 +215,7 @@ impl Service {
         let statuses = statuses.map(|((counted, fits), descriptor)| match counted {
             Some(counted) => {
                 let status = counted.status(fits);
+                // `charge` has already counted the hits that did not fit.
                 if fits && !descriptor.is_negative_hits {
                     let charged = counted.charged(hits(request, descriptor), true, status.limit_remaining.into());
                     self.metrics.count_hits(&known.rules, &request.domain, descriptor, charged);
@@ -265,6 +269,7 @@ impl Service {
         }
         let is_admitted = is_admitted || self.answers.shadow_mode;
 
+        // Dropping a reservation charges it, so only a rejection needs an explicit step.
         if !is_admitted {
             let charge = self.answers.charges.get(&request.domain).copied().unwrap_or(self.answers.default_charge);
             for reservation in reservations.into_iter().flatten() {
@@ -324,6 +329,7 @@ impl Service {
         statuses: Vec<Status>,
         is_admitted: bool,
     ) -> RateLimitResponse {
+        // The headers describe the last ordinary rule that rejects the request, or else the limit with the least left.
         let mut ordinary = statuses.iter().enumerate().filter(|(index, _)| !self.is_quota(counted[*index].as_ref()));
         let refusing = ordinary.rfind(|(_, status)| is_over(status));
         let shown = refusing.map(|(_, status)| status).or_else(|| {
@@ -388,9 +394,11 @@ impl ActiveRules {
             return Ok(None);
         }
 
+        // Keys and values alternate. The prefixes `=` and `~` keep a literal value apart from a shared wildcard.
         let mut values: Vec<String> =
             descriptor.entries.iter().flat_map(|entry| [entry.key.clone(), format!("={}", entry.value)]).collect();
 
+        // A limit that the descriptor carries itself overrides the rules.
         if let Some(other) = &descriptor.limit {
             let per = Period::numbered(other.unit).map_err(ServiceError::Unit)?;
             let rate = Some(Rate { hits: other.requests_per_unit, per });
@@ -400,6 +408,7 @@ impl ActiveRules {
         let entries: Vec<(&str, &str)> =
             descriptor.entries.iter().map(|entry| (entry.key.as_str(), entry.value.as_str())).collect();
         let Some(Found { limit, shared }) = self.rules.find(domain, &entries) else { return Ok(None) };
+        // All values that match such a wildcard share one account.
         for (index, wildcard) in shared {
             values[2 * index + 1] = format!("~{wildcard}");
         }
@@ -410,7 +419,9 @@ impl ActiveRules {
     /// Looks up the account for a matched limit. Returns `None` if the limit is unlimited.
     fn counted<'a>(&self, domain: &str, MatchedLimit { limit, values }: MatchedLimit<'a>) -> Option<Counted<'a>> {
         let rate = limit.rate?;
+        // The protocol numbers periods from 1, in the order of `Period::ALL`.
         let accounts = &self.accounts.get(domain)?[rate.per as usize - 1];
+        // A limit of 0 gets an account too, but `Reservation` rejects its hits without reserving.
         let caller = accounts.of_amount(rate.hits.max(1).into()).caller(values);
         Some(Counted { limit, rate, caller })
     }
@@ -419,6 +430,7 @@ impl ActiveRules {
 /// Returns the accounts of a domain.
 fn accounts(limiter: &Limiter, domain: &str) -> Result<Accounts, CallersError> {
     let name = format!("rate limit service, {domain}");
+    // The amount of 1 is a placeholder. Each rule sets its own with `of_amount`.
     let [second, minute, hour, day, month, year, week] =
         Period::ALL.map(|period| limiter.callers(&name, [Quota::requests(1).per(period.length())]));
     Ok([second?, minute?, hour?, day?, month?, year?, week?].map(Callers::with_fleet_figures))
@@ -430,6 +442,7 @@ fn is_over(status: &Status) -> bool {
 
 /// Returns a descriptor's hits: its own, or else those of the request.
 fn hits(request: &Request, descriptor: &Descriptor) -> u64 {
+    // The request's field is 0 when it is not set, which means one hit. A descriptor's own 0 is a real zero.
     descriptor.hits_addend.unwrap_or_else(|| request.hits_addend.max(1).into())
 }
 

@@ -56,6 +56,7 @@ pub(crate) async fn follow(
             Err(why) => Err(why),
         };
 
+        // A stream that delivered an accepted snapshot resets the backoff.
         if !version.is_empty() {
             retries = 0;
         }
@@ -119,6 +120,7 @@ where
         response_nonce: nonce,
         error_detail,
     };
+    // The first request subscribes. It waits in the channel until the stream opens.
     sender.send(ask(version, String::new(), None)).await.map_err(has_ended)?;
 
     let mut grpc = Grpc::with_origin(client, from.server.clone()).max_decoding_message_size(from.client.max_message);
@@ -158,6 +160,7 @@ where
             }
         };
 
+        // In xDS, a reply with the snapshot's nonce acknowledges it, or rejects it if the reply has an error.
         sender.send(ask(version, answer.nonce, refusal)).await.map_err(has_ended)?;
     }
 

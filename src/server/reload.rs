@@ -149,6 +149,7 @@ impl Reload {
 
         // The log line comes last, so that the status and the metrics already agree with it.
         match applied {
+            // Every poll retries a rejected configuration, so the same error is reported again only on SIGHUP.
             Err(_) if is_known && !forced => {}
             Ok(changes) => {
                 let changes = changes.unwrap_or_else(|| "nothing changed".into());
@@ -203,6 +204,7 @@ impl Reload {
 
         let changes = changes(&running.deployments, &config.deployments, &limiter);
         self.admin.set_limiter(limiter);
+        // The settings that need a restart keep their old values, so that later reloads report them again.
         running.deployments = config.deployments;
         *seen = config.files;
         Ok(changes)
@@ -236,6 +238,7 @@ fn changes(before: &[Arc<Deployment>], after: &[Arc<Deployment>], limiter: &Limi
         for switch in &limit.switches {
             let mut line =
                 format!("the limit of {} changes to {} in {:?}", limit.name, switch.to, switch.at.since(now));
+            // If only the amount changes, a recount can apply it in the running window (docs/decisions/0095).
             let is_amount = switch.from.is_some_and(|from| from.with_amount(switch.to.amount()) == switch.to);
             if is_amount
                 && is_recounted(switch.to)

@@ -163,6 +163,7 @@ impl Metrics {
 
         let name = "ratelimit_service_should_rate_limit_error";
         text.counter(name, "Requests that got an error instead of a decision");
+        // quotum uses no Redis, so this series of the reference is always 0.
         text.sample(name, &[("err_type", "redis_error")], 0);
         text.sample(name, &[("err_type", "service_error")], self.errors.load(Relaxed));
 
@@ -254,6 +255,7 @@ impl Charged {
 }
 
 impl Series {
+    /// Adds to a name's counters. Beyond the cardinality limit, a new name counts under its domain's overflow label.
     fn add(&mut self, name: &Name, more: Counts) {
         let add = |counts: &mut Counts| {
             for (count, more) in counts.iter_mut().zip(more) {

@@ -59,6 +59,7 @@ impl Name {
         Self { is_from_request, ..name }
     }
 
+    /// Joins the parts as `domain.key_value.key_value`, and keeps the first three labels of the result.
     fn new<'a>(domain: &str, parts: impl Iterator<Item = (&'a str, Option<&'a str>)>, is_from_request: bool) -> Self {
         let mut full = String::with_capacity(128);
         full.push_str(domain);
@@ -93,6 +94,7 @@ fn non_empty(value: &str) -> Option<&str> {
     Some(value).filter(|value| !value.is_empty())
 }
 
+/// Truncates a label to at most `MAX_LABEL` bytes, at a character boundary.
 fn shorten(label: &str) -> &str {
     (0..=label.len().min(MAX_LABEL)).rev().find_map(|end| label.get(..end)).unwrap_or_default()
 }

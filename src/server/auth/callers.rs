@@ -160,6 +160,7 @@ impl Callers {
         }
     }
 
+    /// Builds the table of the rules that apply at `now` and activates it, with the file's issuers and `overruns`.
     fn apply(&self, read: &callers::Callers, now: Timestamp) -> Result<(), StartError> {
         let templates = self.templates(read, now)?;
         let enforced_groups = enforced_groups(read, now);
@@ -238,6 +239,7 @@ impl Callers {
         self.estimates.overruns()
     }
 
+    /// Defines the limits of one rule or key, and splits them into enforced and observed ones.
     fn limits(
         &self,
         name: &str,
@@ -251,6 +253,7 @@ impl Callers {
         let budgets = (!dollars.is_empty()).then(|| budgets::define(&self.limiter, name, dollars)).transpose()?;
         let budgets = budgets.map(|budgets| budgets.at_most(self.max_callers));
         if budgets.is_some() {
+            // Adding 0 makes the metric exist before any budget is nearly spent.
             self.telemetry.count_nearly_spent(name, 0);
         }
 
@@ -339,6 +342,7 @@ impl Callers {
 
     /// Returns the limits that apply to the request's caller.
     pub(in crate::server) fn payers(&self, caller: Option<&Authenticated>, headers: &HeaderMap, model: &str) -> Payers {
+        // An identity header that the key may not use is ignored, and only counted.
         let is_untrusted = match caller {
             Some(caller) => caller.table.has_untrusted_identity(Some(&caller.identity), headers),
             None => self.known().has_untrusted_identity(None, headers),
@@ -460,6 +464,7 @@ impl CallerTable {
 
     /// Returns the callers to charge for a request: one for each per-caller limit whose labels the request has.
     fn payers(&self, Identity { hash, entry, .. }: &Identity, headers: &HeaderMap, model: ModelLabels<'_>) -> Payers {
+        // A key's own limits replace the `each: key` limit.
         let own = if entry.has_limits() { self.keys.get(hash).and_then(|key| key.own.as_ref()) } else { None };
         let templates = self.templates.iter().filter(|template| own.is_none() || template.labels != [KEY]);
 

@@ -54,6 +54,7 @@ struct State {
     used: usize,
     /// The leases that were not evicted.
     leases: BTreeMap<Key, Entry>,
+    /// The sum of `leases` for each credential. `tenants` has the same for each tenant.
     credentials: BTreeMap<u64, usize>,
     tenants: BTreeMap<Tenant, usize>,
     turns: BTreeMap<Tenant, OffloadPermits>,
@@ -107,6 +108,7 @@ impl Lease {
             return Ok(());
         }
 
+        // First claim the amount, which may evict other leases. Then wait until those have released their part.
         let mut is_promised = false;
         loop {
             let released = {
@@ -125,6 +127,7 @@ impl Lease {
                     self.used = amount;
                     return Ok(());
                 }
+                // Created under the lock, so that no release is missed before the wait begins.
                 budget.released.notified()
             };
             released.await;
@@ -151,6 +154,7 @@ impl State {
     fn promise(&mut self, key: Key, entry: Entry, capacity: usize) -> Result<(), Full> {
         let tenant = key.tenant;
         let amount = entry.amount;
+        // Entries are removed tentatively, and are put back if the new one does not fit.
         let mut removed: Vec<(Key, Entry)> = self.remove(key).map(|before| (key, before)).into_iter().collect();
 
         // Only the heaviest tenant must leave the headroom free.
@@ -187,6 +191,7 @@ impl State {
         let exceeds = |held: usize, own: Option<&usize>| held > amount.saturating_add(own.copied().unwrap_or(0));
 
         let (credential, held) = self.credentials.iter().max_by_key(|(_, held)| **held)?;
+        // If no other credential holds enough, a user may still evict a heavier user of its own gateway.
         let (victim, _) = if exceeds(*held, self.credentials.get(&tenant.credential)) {
             heaviest_user(*credential)?
         } else {

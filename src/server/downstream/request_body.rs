@@ -145,6 +145,7 @@ impl Ticket<'_> {
         read
     }
 
+    /// Collects a body. Its declared length is charged to the memory budget first, and any more as it arrives.
     async fn receive(&self, head: &Parts, body: &mut Body) -> Result<Buffer, Refusal> {
         let reader = self.reader;
         let exact = body.size_hint().exact();

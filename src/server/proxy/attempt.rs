@@ -154,6 +154,7 @@ impl Proxy {
         held.start_attempt(&mut charge);
         let trace = begin_trace(outgoing, served, &mut charge);
         let baseline = Baseline { epoch: route.health.epoch(), usage: served.usage_snapshot(), claim };
+        // A hang counts towards a cooldown like any failure without a response.
         let if_hung = cooldown_rule(&served.configured.failing, None, AttemptOutcome::Failed, false);
         let mut watch = OutputWatch::new(route, &self.outcomes, outgoing.sender.id, if_hung, outgoing.prompts);
         let sent = match prepared {
@@ -177,6 +178,7 @@ impl Proxy {
             Ok(answer) if granted.slot.is_some() && answer.status().as_u16() >= 400 => {
                 rejection::read(answer, served.upstream.idle().min(ERROR_BODY_TIMEOUT)).await
             }
+            // The body may have the retry time, or show that the model is still loading.
             Ok(answer) if retry_after::is_missing(&answer) || answer.status() == StatusCode::SERVICE_UNAVAILABLE => {
                 let (answer, text) = Box::pin(rejection::peek(answer, retry_after::BODY_WAIT, |_| false)).await;
                 (Ok(answer), String::from_utf8_lossy(&text).into_owned())
@@ -261,10 +263,12 @@ impl Proxy {
 
         let of_model = served.model_account(sender.account, model, prompts);
         match &attempt.sent {
+            // The request can simply be sent again, so it does not count against the upstream.
             Err(Failure::Unprocessed) => {}
             Err(failure) if failure.is_connection_refused() => route.health.connection_refused(),
             Err(_) if !attempt.charge.was_written() => route.health.unreachable(),
             Ok(_) if is_throttled_count => route.health.responded(),
+            // Only this sender pauses, because a caller can choose a model or an adapter that has to be loaded.
             Ok(response) if attempt.is_loading() => {
                 route.health.responded();
                 let pause = retry_after::of(response).or(Some(LOADING_PAUSE));
@@ -309,9 +313,11 @@ fn report_start(
     trace: Option<&Arc<Trace>>,
 ) {
     let status = sent.as_ref().map(Response::status);
+    // A timeout may show that the upstream is hung, which `judge_silence` records.
     if status == Err(&Failure::Slow) {
         watch.judge_silence();
     }
+    // `record_result` records errors, so the watch must not count them again.
     if !status.is_ok_and(|status| status.is_success()) {
         watch.dismiss();
     }
@@ -364,6 +370,8 @@ fn record(
 
     // A retry time from the upstream takes precedence over the provider profile's estimate.
     let pause = response.and_then(retry_after::of).or_else(|| Some(shortage?.until.since(handle.now())));
+    // A request can provoke a `retry-after` by itself. So all callers pause only with evidence that no single caller
+    // can produce, or if there is no other caller (docs/decisions/0058).
     let is_for_all = sender.is_only_caller
         || shortage.is_some_and(|shortage| shortage.unconfirmed.is_none())
         || response.is_some_and(retry_after::shows_exhaustion);
@@ -392,6 +400,7 @@ fn record(
         return pause;
     }
 
+    // One caller's pause is extended to all callers once a second caller is paused too.
     let mut shared_pause = if is_for_all { pause } else { None };
     if rule.is_none() && own_pause.is_none() {
         succeeded();
@@ -407,6 +416,7 @@ fn record(
         handle.pause(handle.now().plus(pause));
     }
 
+    // After a 429 without a retry time, the sender still waits for any pause that applies to all callers.
     if pause.is_none() && status == Some(StatusCode::TOO_MANY_REQUESTS) { served.pause() } else { pause }
 }
 
@@ -427,9 +437,11 @@ fn cooldown_rule(
         return (!is_exempt).then_some(Rule { allowed, window: cooldown, cooldown });
     }
 
+    // A result with a retry time causes a pause instead of a cooldown.
     if pauses {
         return None;
     }
+    // With 0 allowed failures, the first one starts the cooldown.
     let allowed = match (status, outcome) {
         (Some(StatusCode::UNAUTHORIZED), _) => 0,
         (Some(StatusCode::TOO_MANY_REQUESTS), _) if cooldown.is_some() => 0,

@@ -42,6 +42,7 @@ impl Proxy {
         ModelAccess::new(&self.models(), caller.as_ref().map(|caller| &caller.identity)).check(model)
     }
 
+    /// Returns whether the result of the request's authentication still holds.
     fn is_current(&self, head: &Head) -> bool {
         match &head.caller {
             Some(caller) => self.callers.is_current(caller),
@@ -49,10 +50,13 @@ impl Proxy {
         }
     }
 
+    /// Returns whether a request is accepted without an entry in the callers file.
     fn accepts_unlisted(&self, headers: &HeaderMap) -> bool {
         !self.requires_key || self.credentials.accept(headers)
     }
 
+    /// Returns a request's caller, and adds it to the trace. `None` is a request that is accepted without being listed
+    /// in the callers file.
     async fn identify(&self, request: &Parts) -> Result<Option<Authenticated>, Refusal> {
         let headers = &request.headers;
         let unknown = "Incorrect API key provided. Send your quotum API key as `Authorization: Bearer KEY` or in `x-api-key`. With \
@@ -89,8 +93,10 @@ impl Proxy {
 
     /// Returns the sender of an authenticated request.
     pub(super) fn sender(&self, head: &Head, passes_credential: bool) -> Sender {
+        // All requests that pass no provider credential share the account 0.
         let account =
             if passes_credential { self.credentials.hash(&passthrough::account(&head.parts.headers)) } else { 0 };
+        // Without API keys, only their addresses distinguish callers.
         if !self.requires_key {
             let id = self.credentials.hash(&head.from);
             return Sender { id, account, is_only_caller: self.addresses.is_only(id) };

@@ -110,6 +110,8 @@ impl Proxy {
         let mut held = CallerAdmission::of(&payers, demand, Vec::new(), &*self.telemetry);
         let Rerouted { caller_slots, slot_wait, progress } = rerouted.map(|kept| *kept).unwrap_or_default();
         held.slot_wait = slot_wait;
+        // A request with `progress` passed its caller's limits before a reload. `is_admitted` is false only if a reload
+        // has ended a wait, because a rejection is an error.
         let is_admitted = self.acquire_caller_slots(routed, &payers, &mut held, caller_slots).await?
             && (progress.is_some() || reserve_caller_quota(routed, &prompts, &mut held).await?);
         let slot_wait = std::mem::take(&mut held.slot_wait);
@@ -143,6 +145,7 @@ impl Proxy {
                 Rerouted { caller_slots: held.take_slots(), slot_wait, progress: Some(failover.into_progress()) };
             return Ok(ControlFlow::Continue(Box::new(rerouted)));
         }
+        // A caller that lost its access while it waited gets that error, and not a time at which to retry.
         self.check_access(head, &call.model).await?;
         let mut refusal =
             failover.refusal(dialect.family()).unwrap_or_else(|| unavailable_model(&call.model, routes, to.path));
@@ -246,6 +249,7 @@ impl Proxy {
                 failover.keep_waiting(route, Rejection::Paused(attempt.pause.unwrap_or_default()), began.elapsed());
             } else if matches!(attempt.sent, Err(Failure::Unreachable(_))) && (failover.was_queued() || held.was_queued)
             {
+                // A request that was queued returns to its queue, whereas a new one does not wait for a restart.
                 failover.keep_waiting(route, Rejection::Unreachable(LOADING_PAUSE), began.elapsed());
             }
 
@@ -259,6 +263,8 @@ impl Proxy {
                 granted = Box::pin(failover.again(route)).await;
                 resends += 1;
             }
+            // Without a reservation, `continue` ends the loop and discards this attempt. After a reload the request is
+            // routed again. An error about the proxy's own `stream_options` must not reach the caller.
             if granted.is_some() || failover.is_interrupted || step == Step::RetryWithoutOptions {
                 continue;
             }
@@ -305,6 +311,7 @@ impl Proxy {
             }
         };
 
+        // The rate limit headers describe both the deployment's limits and the caller's.
         let mut standings = backend.limits.handle.standings();
         standings.extend(payers.standings());
         refusal::set_standings(response.headers_mut(), &standings, family);
@@ -383,15 +390,18 @@ fn into_metered_response(
     let headers = &mut head.headers;
     let form = parts::form(status, headers, &mut charge, call);
     // Unlike OpenAI's responses, an interaction does not repeat that it runs in the background.
+    // `u64::MAX` bytes of output is the marker for such a response.
     let is_interaction = status.is_success() && dialect.path() == Operation::CreateInteraction.path();
     if is_interaction && parts::field(&call.body, "background").as_deref() == Some("true") {
         charge.observation().received(u64::MAX, Report::None);
     }
 
+    // An upstream that is itself a quotum proxy sets this header too, but its limits are not this proxy's.
     if status == StatusCode::TOO_MANY_REQUESTS || headers.contains_key(refusal::REFUSED_BY) {
         headers.insert(refusal::REFUSED_BY, HeaderValue::from_static("upstream"));
     }
 
+    // The version and the extensions describe the connection to the upstream, not the one to the caller.
     head.version = Version::default();
     head.extensions.clear();
     Ok(Response::from_parts(head, Metered::new(body, charge, dialect, form, backend.upstream.idle())))

@@ -89,6 +89,7 @@ pub(crate) struct Proxy {
     pub(super) body_reader: BodyReader,
     bounds: Bounds,
     cors_origins: Vec<HeaderValue>,
+    /// Whether `proxy.uncharged` opens the endpoints whose usage cannot be metered, such as batches.
     with_uncharged: bool,
     pub(super) telemetry: Arc<Telemetry>,
     pub(super) outcomes: Arc<Outcomes>,
@@ -245,6 +246,7 @@ impl Proxy {
                     break 'served refusal;
                 }
                 let ticket = self.body_reader.ticket(head.tenant);
+                // A request is evicted when a tenant that uses less memory needs the space of its body.
                 tokio::select! {
                     biased;
                     served = self.serve(&dialect, &mut head, &ticket, &mut body) => match served {
@@ -314,6 +316,7 @@ impl Proxy {
         let operation = Operation::of(dialect.path());
         let model = self.model_in_path(head.uri.path(), operation);
         let parse = move |buffer| Parsed::new(buffer, &*reader, boundary.as_deref(), model.as_deref());
+        // A path without a dedicated dialect counts as an endpoint only if the request names a model.
         let mut parsed = ticket.parse(buffer, parse).await?.map_err(|bad| match (dialect.is_known(), bad.param) {
             (false, Some("model")) => unknown_url(head, self.with_uncharged),
             _ => bad_request(bad),
@@ -324,6 +327,7 @@ impl Proxy {
 
         // Routing removes LiteLLM's fields from the body.
         let original = parsed.call.body.clone();
+        // `Continue` means that a reload has interrupted the request. It carries the state that the request keeps.
         let mut rerouted = None;
         loop {
             match self.route(dialect, operation, request_head, &mut parsed, rerouted).await? {
@@ -373,11 +377,13 @@ impl Proxy {
         if let Some(caller) = caller {
             caller.check_other_groups(head, dialect.path(), &parsed.call, &parsed.bulk, &models)?;
         }
+        // Such work can use any model of the account, so the caller's access to models must be unrestricted.
         if is_uncharged(dialect.path()) {
             access.check_unrestricted()?;
         }
 
         // Find the model's deployments.
+        // Some endpoints have a default model, which the request may not have named itself.
         let routes = models.get(&parsed.call.model).ok_or_else(|| match Other::usual_model(dialect.path()) {
             Some(usual) if usual == parsed.call.model => unnamed_model(usual),
             _ => unknown_model(&parsed.call.model),
@@ -523,6 +529,7 @@ fn dialects() -> [(&'static str, Arc<dyn Dialect>); 5] {
     ]
 }
 
+/// Returns the handler for `POST` requests in this dialect.
 fn metered(dialect: Arc<dyn Dialect>) -> MethodRouter<Arc<Proxy>> {
     post(move |State(proxy): State<Arc<Proxy>>, request: Request| proxy.handle(dialect, request))
 }
@@ -574,6 +581,7 @@ async fn any_other(State(proxy): State<Arc<Proxy>>, request: Request) -> Respons
     proxy.handle(Arc::new(dialect), request).await
 }
 
+/// Returns the dialect of a request that calls an operation of Gemini's or Bedrock's own API.
 fn native_operation(request: &Request) -> Option<Arc<dyn Dialect>> {
     let (operation, _) = native::operation(request.uri().path())?;
     (request.method() == Method::POST && !has_path_traversal(request.uri().path())).then(|| Arc::new(operation) as _)
@@ -592,6 +600,7 @@ fn has_path_traversal(path: &str) -> bool {
         plain = decoded;
     }
 
+    // Some servers treat a backslash as a slash, or ignore a segment's parameters after `;`.
     let segments = plain.split(['/', '\\']).map(|segment| segment.split(';').next());
     segments.into_iter().any(|segment| matches!(segment, Some("." | "..")))
 }

@@ -22,6 +22,7 @@ pub(super) fn operation(path: &str) -> Option<(Operation, Option<Cow<'_, str>>)>
         return Some((Operation::CountClaudeTokens, None));
     }
 
+    // Google's paths end in `/models/MODEL:OPERATION`, and Bedrock's in `/model/MODEL/OPERATION`.
     [(false, "/models/", ':'), (true, "/model/", '/')].into_iter().find_map(|(is_bedrock, before, after)| {
         let (model, name) = path.split_once(before)?.1.rsplit_once(after)?;
         let operation =

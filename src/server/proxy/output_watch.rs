@@ -38,6 +38,7 @@ pub(in crate::server) struct OutputWatch {
     epoch: Epoch,
     /// How a failure counts towards a cooldown.
     rule: Option<Rule>,
+    /// The upstream's count of output chunks, to all callers, when the attempt was sent.
     outputs_before: u64,
     first_outputs: Arc<FirstOutputs>,
     /// Whether the request asks for a stream.
@@ -87,6 +88,8 @@ impl OutputWatch {
             return false;
         }
 
+        // This request's own wait is overdue if it is unusual for the deployment. `silence` also includes the waits of
+        // earlier requests since the upstream's last output.
         let slowest = self.first_outputs.slowest(self.is_stream);
         let is_overdue = self.sent.elapsed() > slowest.unwrap_or(LONG_SILENCE);
         let silence = self.health.extend_silence(self.outputs_before, self.sent);
@@ -103,6 +106,7 @@ impl OutputWatch {
         self.progress = Progress::Failed;
     }
 
+    /// Continues the watch in the response's body. An empty body may never be polled, so it succeeds at once.
     pub(super) fn over(mut self, body: LateUsage<PeekedBody>) -> Watched {
         if body.is_end_stream() {
             self.record_output();
@@ -110,6 +114,7 @@ impl OutputWatch {
         Watched { body, watch: self, streamed: 0 }
     }
 
+    /// Records a chunk of output, or the end of the response. The first one makes the attempt a success.
     fn record_output(&mut self) {
         if self.progress == Progress::Silent {
             self.progress = Progress::HasOutput;
@@ -123,6 +128,7 @@ impl OutputWatch {
         }
     }
 
+    /// Records a response that broke off. That counts towards a cooldown only if it had no output yet.
     fn record_cut(&mut self) {
         if self.progress == Progress::Silent {
             self.health.failed(self.caller, self.rule, None);

@@ -44,6 +44,7 @@ impl<'a> Overrides<'a> {
     ) -> Result<Self, BadRequest> {
         let mut fallbacks = Cow::from(&deployment.failing.fallbacks);
         let Some(configured) = &deployment.access.litellm else { return Ok(Self { fallbacks, ..Self::default() }) };
+        // A wildcard serves many models, so its fallbacks depend on the requested name.
         if deployment.access.wildcard.is_some() && !configured.is_empty() {
             fallbacks = configured.chain(&call.model).into();
         }
@@ -61,6 +62,7 @@ impl<'a> Overrides<'a> {
                     rules =
                         Some(parse(name, &json, "a list of at most 16 KiB", |list| list.is_array().then_some(list))?);
                 }
+                // `Session::of` has already read this field.
                 "litellm_session_id" if deployment.failing.session_affinity => {}
                 _ => warn_once(name, "quotum does not support it"),
             }
@@ -93,6 +95,7 @@ impl<'a> Overrides<'a> {
     }
 }
 
+/// Parses a whole number, which may also be written as a float or as a string.
 fn count(name: &'static str, json: &Bytes) -> Result<u64, BadRequest> {
     parse(name, json, "a non-negative whole number", |value| {
         let number = value.as_f64().or_else(|| value.as_str()?.parse().ok())?;

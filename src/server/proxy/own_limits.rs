@@ -21,6 +21,7 @@ pub(super) async fn show(State(proxy): State<Arc<Proxy>>, request: Request) -> R
     limits(&proxy, &mut head).await.unwrap_or_else(|refusal| refusal.response(family))
 }
 
+/// Returns the usage of the caller's accounts. The query parameter `model` selects those that apply to that model.
 async fn limits(proxy: &Proxy, head: &mut Head) -> Result<Response<Body>, Refusal> {
     proxy.authenticate(head).await?;
 

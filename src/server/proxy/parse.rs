@@ -36,6 +36,7 @@ impl Parsed {
         };
 
         let mut buffer = Arc::new(buffer);
+        // If parsing fails, repair the JSON and try once more. `start` is the offset after any byte order mark.
         let ((call, prompt), bulk) = read(buffer.share()).or_else(|bad| {
             let start = Arc::get_mut(&mut buffer)
                 .and_then(|buffer| parts::repair_json_in_place(buffer.bytes_mut()))

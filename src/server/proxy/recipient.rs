@@ -37,6 +37,7 @@ fn family_of(request: &Parts) -> ApiFamily {
 /// Returns whether a client of this family may mean a deployment. Others with the same URL can show its family.
 fn may_be_meant(backend: &Backend, family: ApiFamily, models: &Models) -> bool {
     let same = models.all().filter(|other| other.configured.upstream == backend.configured.upstream);
+    // `has_family` is `None` if the family is unknown. A deployment is ruled out only by a known mismatch.
     let of_others = || same.filter_map(|other| other.configured.has_family(family)).max();
     backend.configured.has_family(family).or_else(of_others) != Some(false)
 }
@@ -138,6 +139,7 @@ impl Proxy {
         backends: impl Iterator<Item = &'a Backend>,
     ) -> Result<Option<&'a Uri>, Refusal> {
         match passthrough::recipient(backends.map(|backend| &*backend.configured)) {
+            // The usual headers are passed to the provider, so they must not be the ones that carry the quotum key.
             Some(_) if self.requires_key && !headers.contains_key(KEY_HEADER) => Err(invalid_key(
                 "This model has `auth: passthrough`. Send the provider's key as usual, and your quotum API key in \
                  `x-quotum-key`.",

@@ -54,6 +54,7 @@ impl ResourceLocations {
 
     pub(in crate::server) fn insert(&self, id: &str, deployment: &str) {
         let mut known = self.0.lock().ignore_poison();
+        // Any entry will do, because a miss only costs a search.
         if known.len() >= MAX_CACHED {
             known.pop_first();
         }

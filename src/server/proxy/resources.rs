@@ -45,7 +45,7 @@ fn is_only_an_error(text: &str) -> bool {
     serde_json::from_str::<Map<String, Value>>(text).is_ok_and(|fields| fields.keys().eq(["error"]))
 }
 
-/// Ranks an unsuccessful result by how informative it is. The caller gets the highest-ranked one.
+/// Ranks an unsuccessful result by how informative it is. The caller gets the highest-ranked one, unless its rank is 0.
 fn rank(sent: Result<StatusCode, &Failure>, is_callers_credential: bool) -> u8 {
     match sent.map(|status| status.as_u16()) {
         Ok(401 | 403) if is_callers_credential => 2,
@@ -226,11 +226,13 @@ impl Proxy {
             if best.as_ref().is_none_or(|(best_rank, _)| rank > *best_rank) {
                 best = Some((rank, sent));
             }
+            // The expected account did not deny having the resource, so the other accounts are not tried.
             if is_sure && rank > 1 {
                 break;
             }
         }
 
+        // A 404 (rank 1) proves nothing if the caller's credential was withheld, because its account was not searched.
         match (best, withheld) {
             (Some((2.., sent)), _) | (Some((1, sent)), None) => sent.map_err(|failure| failure_response(&failure)),
             (_, withheld) => Err(withheld.unwrap_or_else(|| resource_not_found(resource))),

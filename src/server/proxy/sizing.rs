@@ -26,6 +26,7 @@ fn enables_long_context(routed: &Routed<'_>) -> bool {
     // At Bedrock and Vertex AI, the betas are in the body.
     let in_body = || to.bulk.chunks(call.body.clone()).iter().any(|chunk| has_long_context(chunk));
 
+    // Only the paths of native operations start with a colon.
     from_caller.any(|value| has_long_context(value.as_bytes()))
         || configured.any(|(_, value)| has_long_context(value.as_bytes()))
         || (dialect.path().starts_with(':') && in_body())
@@ -41,6 +42,7 @@ impl Proxy {
             prompts.extended_window = LONG_CONTEXT;
         }
 
+        // A deployment's own reservation can sometimes do without a count. Budgets and callers' token limits need one.
         let for_callers = payers.count_tokens();
         let tokenizer_of = |Backend { limits, budgets, .. }: &Backend| {
             if for_callers || !budgets.is_empty() {

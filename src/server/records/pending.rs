@@ -25,7 +25,7 @@ pub(in crate::server) const MAX_WAIT: Duration = Duration::from_secs(3_600);
 /// How long a response is followed in all. OpenAI's longest `completion_window` is eight hours.
 const MAX_AGE: Duration = Duration::from_secs(24 * 3_600);
 
-/// The most responses that wait. Others keep their bound at once.
+/// The most responses that wait. Others are settled at once, at the upper bound of their cost.
 const MAX_PENDING: usize = 10_000;
 
 /// The range of the time between two polls, which is half of a response's age. The longest is also a poll's timeout.
@@ -66,6 +66,7 @@ impl Pending {
         self.lock().as_mut()?.remove(id)
     }
 
+    /// Follows a response until its cost is known or it expires, and then calls `report` with its settlement.
     pub(in crate::server) fn insert(
         self: &Arc<Self>,
         background: Background,
@@ -95,6 +96,7 @@ impl Pending {
             last_seen: Instant::now(),
         };
 
+        // After shutdown, or without room, the entry is dropped, which reports it at once.
         if let Some(entries) = self.lock().as_mut()
             && entries.len() < MAX_PENDING
         {

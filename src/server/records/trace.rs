@@ -245,6 +245,7 @@ impl Trace {
         let mut state = self.state();
         state.status = Some(status.as_u16());
 
+        // A response that did not come from the latest attempt must not count in that attempt's series.
         if is_refused || state.served.as_ref().is_none_or(|served| deployment != Some(&served.deployment.id)) {
             state.unserved = Some(self.series(&state, deployment.unwrap_or_default()));
         }

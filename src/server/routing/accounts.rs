@@ -18,6 +18,7 @@ pub(in crate::server) struct AccountHealth(Health);
 /// A request's provider account, and behind a wildcard also that account's model.
 pub(super) type Accounts = [Option<u64>; 2];
 
+/// Returns the key of one caller's state within an account.
 fn pair(account: u64, caller: u64) -> u64 {
     account ^ mix(caller)
 }

@@ -41,6 +41,7 @@ impl Session {
 
     /// Returns an exponentially distributed number that depends only on the session and the deployment's id.
     pub(super) fn distance_to(self, deployment: &str) -> f64 {
+        // 52 bits plus 0.5 are exact in an `f64`. The quotient is strictly between 0 and 1, so the result is positive.
         let bits = mix(self.0 ^ mix(hash(deployment.as_bytes()))) >> 12;
         -((bits as f64 + 0.5) / (1u64 << 52) as f64).ln()
     }

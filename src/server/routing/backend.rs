@@ -101,6 +101,7 @@ impl Backend {
     pub(in crate::server) fn model_account(&self, account: u64, routed: &str, prompts: &Prompts) -> Option<u64> {
         let model =
             self.wildcard_of_models().map(|wildcard| wildcard.upstream_model(routed).map(|name| normalized(&name)));
+        // Only with passthrough do the requests of one deployment use different accounts.
         let account = self.configured.access.is_passthrough.then_some(account);
         (model.is_some() || prompts.has_own_tier)
             .then(|| BuildHasherDefault::<DefaultHasher>::default().hash_one((account, model, prompts.has_own_tier)))
@@ -140,6 +141,7 @@ impl Backend {
         let is_shared = self.configured.access.is_passthrough || self.wildcard_of_models().is_some();
         let (mark, refusal) = if is_shared { (None, None) } else { (mark, refusal) };
 
+        // With several callers, one caller's 429s without limit details need confirmation by another.
         let caller = (!sender.is_only_caller).then_some(sender.id);
         self.limits.profile.learn_from(caller, &self.limits.handle, mark, (response.headers(), refusal), claim)
     }

@@ -38,6 +38,7 @@ pub(in crate::server) fn check_unpriced(payers: &[&BudgetPayer], dry_run: &DryRu
         return Err(Blocked::UnpricedEndpoint);
     }
 
+    // The request counts once for each owner, however many of its budgets apply.
     for (at, payer) in payers.iter().enumerate() {
         if payers[..at].iter().all(|earlier| earlier.owner != payer.owner) {
             dry_run.count(&payer.owner, DryRun::NO_PRICE);
@@ -98,6 +99,7 @@ impl Backend {
         bill.payers.iter().chain(&self.budgets)
     }
 
+    /// Prices a request for its budgets. Unlike `quote`, it fails without a price even if they are all observed.
     fn price(&self, request: &Request<'_>, bill: Bill<'_>) -> Result<Option<Box<Spend>>, Box<Blocked>> {
         let Request { call, prompts, .. } = *request;
         if (self.budgets.is_empty() && bill.payers.is_empty()) || prompts.are_only_counted() {

@@ -66,6 +66,7 @@ impl AttemptOutcome {
     /// Classifies the two errors that Bedrock advises to retry, although their status is that of a bad request.
     pub(in crate::server) fn of_aws_error<B>(response: &Response<B>) -> Option<Self> {
         let name = response.status().is_client_error().then(|| response.headers().get(AWS_ERROR_TYPE))??;
+        // The header has the form `namespace#Name:details`, in which only the name is required.
         match name.to_str().ok()?.split(':').next()?.rsplit('#').next()? {
             "ServiceQuotaExceededException" => Some(Self::Unavailable),
             "ModelStreamErrorException" => Some(Self::Failed),
@@ -85,7 +86,7 @@ pub(in crate::server) struct Progress {
     waited: Duration,
     time_in_burst: Duration,
     was_queued: bool,
-    /// The rank of the model of each retry so far.
+    /// The rank of the model of each retry so far. The requested model has rank 0, and its fallbacks count from 1.
     retries: Vec<usize>,
     /// The models before this rank may have executed the request, and have no retries left.
     first_rank: usize,
@@ -147,6 +148,7 @@ impl<'a> Failover<'a> {
             .sole_option(fallbacks.is_empty() && routes.all().nth(1).is_none());
         search.skip_to(progress.first_rank);
 
+        // The fallback at index `i` has rank `i + 1`, so the first one to try is the one with `first_rank`.
         let tried_fallbacks = progress.first_rank.saturating_sub(1);
         Self {
             models,
@@ -199,6 +201,7 @@ impl<'a> Failover<'a> {
         None
     }
 
+    /// Tries the remaining deployments and fallbacks, then waits, and as a last resort uses a hung deployment.
     async fn search_all(&mut self) -> Option<Granted<'a>> {
         loop {
             if let Some(granted) = self.search.next().await {
@@ -245,6 +248,7 @@ impl<'a> Failover<'a> {
             let backoff = (INITIAL_BACKOFF * (1 << retried.min(4))).min(MAX_BACKOFF);
             let requested = retry_after.filter(|delay| *delay <= MAX_RETRY_AFTER).unwrap_or_default();
             tokio::time::sleep(requested.max(backoff)).await;
+            // Switching to the same model makes all its deployments eligible again.
             self.switch_to(model);
         } else if !outcome.is_unexecuted() {
             // The request may only go on to a further fallback, not to a deployment that it has passed over.
@@ -292,6 +296,7 @@ impl<'a> Failover<'a> {
     ) -> bool {
         let failing = &route.to.configured.failing;
         let model = self.search.model();
+        // The status of the failure is not known yet, so assume the one that allows the most retries.
         let retries =
             retries.unwrap_or_else(|| failing.retries_after.values().copied().fold(failing.retries, u32::max));
         let (routes, earlier) =

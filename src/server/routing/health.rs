@@ -51,6 +51,7 @@ pub(in crate::server) struct Health {
     /// The number of chunks with output that the upstream has sent, to any caller.
     pub(in crate::server) outputs: AtomicU64,
     /// The number of the output that a request has waited for in vain, for so long that the upstream seems hung.
+    /// Outputs are numbered from 1, so 0 means that none has been overdue.
     overdue_output: AtomicU64,
     state: Mutex<State>,
 }
@@ -65,7 +66,9 @@ struct Silence {
 
 #[derive(Debug, Default)]
 struct State {
+    /// Opened by failed connections, for all callers.
     connections: Breaker,
+    /// Opened for all callers by the failures in `tally`, if those come from several callers.
     shared: Breaker,
     tally: Tally,
     callers: BTreeMap<u64, Record>,
@@ -90,6 +93,7 @@ struct Record {
 struct Breaker {
     /// When the next probe is allowed. `None` while the breaker is closed.
     next_probe: Option<Instant>,
+    /// The number of probes so far. Each doubles the delay until the next one.
     probes: u32,
 }
 
@@ -201,6 +205,7 @@ impl Health {
         let now = Instant::now();
         state.worked_after = state.worked_after.max(sent_after);
 
+        // A success closes the shared breaker and this caller's own, but not those of other callers.
         let was_open = state.shared.is_open();
         state.shared = Breaker::default();
         if was_open || !state.tally.outlasts_success(now) {
@@ -222,6 +227,7 @@ impl Health {
             state.callers.retain(|_, record| record.expires > now);
             state.next_sweep = Some(now + MAX_PROBE_DELAY);
         }
+        // With no failures left to track, requests can skip the lock again.
         if state.callers.is_empty() && state.tally.counts.is_empty() && !state.connections.is_open() {
             self.has_state.store(false, Ordering::Relaxed);
         }
@@ -255,13 +261,16 @@ impl Health {
 
     /// Like [`Health::failed`], for a failure that says nothing about other callers.
     pub(in crate::server) fn failed_alone(&self, caller: u64, rule: Option<Rule>, pause: Option<Duration>) {
+        // Sequence numbers only decide whether a failure is evidence for other callers, so this one needs none.
         self.create().count_for_caller(caller, 0, rule, pause, Instant::now());
     }
 
+    /// Locks the state, unless it is empty.
     fn existing(&self) -> Option<MutexGuard<'_, State>> {
         self.has_state.load(Ordering::Relaxed).then(|| self.state.lock().ignore_poison())
     }
 
+    /// Locks the state in order to add to it.
     fn create(&self) -> MutexGuard<'_, State> {
         let state = self.state.lock().ignore_poison();
         self.has_state.store(true, Ordering::Relaxed);
@@ -279,6 +288,7 @@ impl State {
         }
     }
 
+    /// Returns a caller's record, and creates it if needed. That may evict the record of another caller.
     fn record(&mut self, caller: u64, now: Instant) -> &mut Record {
         if self.callers.len() >= MAX_CALLERS && !self.callers.contains_key(&caller) {
             let oldest = self.callers.iter().min_by_key(|(_, record)| record.expires).map(|(caller, _)| *caller);
@@ -301,6 +311,7 @@ impl State {
     fn is_evidence(&self, caller: u64, now: Instant) -> bool {
         self.callers.get(&caller).is_some_and(|record| {
             let is_blocked = record.breaker.is_open() || left(record.paused_until, now).is_some();
+            // `first <= worked_after` means that a request succeeded that was sent after this caller's first failure.
             !record.streak.is_some_and(|(first, last)| first <= self.worked_after && (last > first || is_blocked))
         })
     }
@@ -338,6 +349,7 @@ impl State {
         let worst = tally.counts.values().copied().max().unwrap_or(0);
 
         let cooldown = rule.cooldown.unwrap_or(INITIAL_PROBE_DELAY);
+        // With `total == worst`, all failures are one caller's, and that alone never opens the shared breaker.
         if total <= rule.allowed || total == worst {
             self.tally = tally;
         } else if worst > 1 && total - worst == 1 {
@@ -359,6 +371,7 @@ impl Breaker {
 
     /// Opens the breaker for at least `length`.
     fn open(&mut self, now: Instant, length: Duration) {
+        // A cooldown of zero turns the breaker off.
         if !length.is_zero() {
             self.next_probe = self.next_probe.max(Some(now + length));
         }
@@ -367,6 +380,7 @@ impl Breaker {
     /// If the breaker is open, records that a probe was admitted and doubles the delay until the next one.
     fn probe(&mut self, now: Instant) {
         if self.is_open() {
+            // The cap keeps the shift from overflowing.
             self.probes = (self.probes + 1).min(16);
             self.next_probe = Some(now + (INITIAL_PROBE_DELAY * (1 << self.probes)).min(MAX_PROBE_DELAY));
         }
@@ -390,6 +404,7 @@ impl Tally {
         self.counts.values().copied().fold(0, u32::saturating_add)
     }
 
+    /// Returns whether the failures are counted over a window that still runs. Otherwise a success resets them.
     fn outlasts_success(&self, now: Instant) -> bool {
         left(self.until, now).is_some()
     }

@@ -36,6 +36,7 @@ impl Models {
             let Some(wildcard) = backend.configured.access.wildcard.clone() else {
                 let Deployment { model, upstream_model, .. } = &*backend.configured;
                 let id = normalized(upstream_model.as_ref().unwrap_or(model));
+                // A name whose last segment differs from that of the upstream's id is one that the operator invented.
                 if backend.configured.is_limited() && id.rsplit('/').next() == normalized(model).rsplit('/').next() {
                     limited.entry(id).or_default().insert(model.clone());
                 }

@@ -59,6 +59,7 @@ impl Candidate for Route<Backend> {
     }
 }
 
+/// Returns the keys under which pauses and cooldowns of the request's provider account and model are recorded.
 fn accounts(backend: &Backend, request: &Request<'_>, model: &str) -> Accounts {
     [Some(request.account), backend.model_account(request.account, model, request.prompts)]
 }

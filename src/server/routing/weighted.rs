@@ -34,6 +34,7 @@ pub(in crate::server) struct Routes<T> {
 pub(in crate::server) struct Level<T> {
     /// The deployments with a positive weight, followed by those with weight 0.
     all: Vec<Route<T>>,
+    /// How many deployments at the start of `all` take part in the round robin.
     weighted: usize,
     /// Cyclic schedule: the index of the deployment that each successive request tries first.
     turns: Vec<usize>,
@@ -78,6 +79,7 @@ impl<T> Routes<T> {
             ranked.extend(level.all.iter().map(|route| ((order, route.weight == 0, rank(route)), route)));
         }
 
+        // The best deployment comes last, because the iterator pops from the end.
         ranked.sort_by_key(|(rank, _)| Reverse(*rank));
         Levels::Ranked(ranked.into_iter().map(|(_, route)| route).collect())
     }
@@ -143,6 +145,7 @@ impl<'a, T> Iterator for RoundRobin<'a, T> {
         let index = self.seen;
         let weighted = self.weighted;
         self.seen += 1;
+        // The weighted deployments rotate to start at `first`. Those with weight 0 follow in a fixed order.
         let index = if index < weighted { (self.first + index) % weighted } else { index };
         self.all.get(index)
     }

@@ -79,6 +79,7 @@ pub(in crate::server) async fn hold(
     let Some((status, mut body)) = failure else { return (response, String::new()) };
 
     if dialect.error_format() == ErrorFormat::Bedrock {
+        // Bedrock's clients expect the message at the top level, and the error's type in a header.
         body["message"] = body["error"]["message"].clone();
         response.headers_mut().insert(AWS_ERROR_TYPE, HeaderValue::from_static(aws_exception(status)));
     }

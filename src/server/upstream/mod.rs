@@ -277,6 +277,7 @@ impl Upstream {
         }
     }
 
+    /// Returns the URL for a path and query, or `None` if it is too long. The last one without a query is cached.
     fn uri(&self, path: &str, query: Option<&str>) -> Option<Uri> {
         if query.is_some() {
             return self.joined(path, query);
@@ -320,6 +321,7 @@ impl Upstream {
         }
     }
 
+    /// Returns the caller's headers that may be forwarded, overridden by the API key and the configured headers.
     fn headers(&self, from: &HeaderMap, to: Target<'_>) -> HeaderMap {
         // Leave capacity for the headers added below. The map is reused for the response headers.
         let mut headers = HeaderMap::with_capacity(from.len() + 4);

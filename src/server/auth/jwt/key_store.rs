@@ -107,6 +107,7 @@ impl KeyStore {
 
             let (keys, has_failed) = self.read(|state| (state.valid_keys().cloned(), state.has_failed));
             let keys = keys.ok_or(Rejection::IssuerUnavailable)?;
+            // An unknown id is final if its key was withdrawn, or if a fetch begun after this request lacks it.
             if keys.has(id) || self.read(|state| is_withdrawn(state) || (state.fetches > stale && !has_failed)) {
                 return Ok(keys);
             }
@@ -114,6 +115,7 @@ impl KeyStore {
                 return Err(Rejection::IssuerUnavailable);
             }
 
+            // Wait until requests may cause another fetch.
             if let Some(requested) = self.read(|state| if state.is_fetching { None } else { state.requested }) {
                 tokio::time::sleep_until(requested + REQUEST_INTERVAL).await;
             }
@@ -174,6 +176,7 @@ impl Refresh {
             let delay = if succeeded { interval } else { retry.min(interval) };
             retry = if succeeded { FIRST_RETRY } else { MAX_RETRY.min(2 * retry) };
 
+            // A request ends the delay early by setting `is_fetching`.
             let _ = tokio::time::timeout(delay, requests.wait_for(|state| state.is_fetching)).await;
             self.state.send_modify(|state| state.is_fetching = true);
         }

@@ -235,6 +235,7 @@ async fn drive<C: GracefulConnection>(
     let deadline = config.max_age.and_then(age::deadline);
 
     loop {
+        // `again` is the time until the timeouts are next checked.
         let again = match (age::limit(activity.verdict(&config.bounds), deadline), ending) {
             (Verdict::WriteTimeout, _) => return Ok(()),
             (Verdict::HeaderTimeout, _) => {

@@ -60,6 +60,8 @@ impl Idle {
     pub(super) fn take(&mut self, now: Instant) -> Option<Connection> {
         for index in (0..self.connections.len()).rev() {
             let connection = &self.connections[index];
+            // Some servers close after a stream without announcing it. So reuse right after a stream begins once the
+            // server is seen to keep such a connection open, and ends when it is seen to close one.
             let may_close = connection.stream_ended.is_some_and(|ended| now < ended + CLOSE_AFTER_STREAM);
 
             if !connection.is_usable(now) {
@@ -107,6 +109,7 @@ impl Connection {
         request.headers_mut().entry(header::HOST).or_insert_with(|| self.host.clone());
 
         match &self.forward_proxy {
+            // An origin gets only the path and the query, whereas a forward proxy needs the whole URL.
             None => *request.uri_mut() = request.uri().path_and_query().cloned().map(Uri::from).unwrap_or_default(),
             Some(proxy) => {
                 if let Some(authorization) = &proxy.authorization {
@@ -248,5 +251,6 @@ fn keep_alive(headers: &HeaderMap) -> Option<Duration> {
     let (_, seconds) = parameters.find(|(name, _)| name.trim().eq_ignore_ascii_case("timeout"))?;
 
     let timeout = Duration::from_secs(seconds.trim().parse::<u32>().ok()?.into());
+    // The margin takes at most half, so that a short timeout still allows reuse.
     Some(timeout - KEEP_ALIVE_MARGIN.min(timeout / 2))
 }

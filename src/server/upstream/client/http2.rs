@@ -58,6 +58,7 @@ pub(super) struct Connection {
 /// The state that a connection's streams share.
 #[derive(Default)]
 struct Activity {
+    /// The number of `PING_TICK` intervals since a response's body last received a frame.
     quiet_ticks: AtomicU32,
     cancelled: AtomicU32,
     /// Set once the server has demanded HTTP/1.1. All connections of a pool share it.
@@ -94,6 +95,7 @@ impl Connection {
             .handshake(io);
         let (sender, mut connection) = handshake.await.map_err(cause)?;
 
+        // The stream limit starts at 0, so a positive one shows that the server's settings have arrived.
         poll_fn(|cx| match Pin::new(&mut connection).poll(cx).map_err(|error| activity.note(error)) {
             Poll::Ready(ended) => Poll::Ready(Err(ended.map_or_else(cause, |()| "the connection was closed".into()))),
             Poll::Pending if sender.current_max_send_streams() > 0 => Poll::Ready(Ok(())),
@@ -131,6 +133,7 @@ impl Connection {
 
     /// Returns a permit if the connection is usable and below its stream limit.
     pub(super) fn permit(&self, now: Instant) -> Option<StreamPermit> {
+        // One reference is the connection's own.
         let streams = Arc::strong_count(&self.sender) - 1;
         (streams < self.capacity() && self.is_usable(now)).then(|| self.slot_unchecked())
     }

@@ -42,6 +42,7 @@ pub(super) struct Pool {
     origin: Uri,
     dial: Dial,
     timeouts: Timeouts,
+    /// Set once the server has demanded HTTP/1.1, which all later connections then use.
     needs_http1: Arc<AtomicBool>,
     state: Mutex<State>,
 }
@@ -81,6 +82,7 @@ impl Pool {
             if let Some(permit) = self.free_slot() {
                 return Ok(permit);
             }
+            // An error means that the new connection had no permit left for this request.
             if let Ok(result) = self.wait_for_connection().await {
                 return result;
             }

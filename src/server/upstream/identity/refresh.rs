@@ -157,6 +157,7 @@ impl Refresh {
 
     fn publish(&self, latest: &watch::Sender<Latest>, fetched: Fetched, started: Instant) {
         let usable_for = fetched.lifetime.map(|lifetime| lifetime - EXPIRY_MARGIN.min(lifetime / 10));
+        // The lifetime counts from the start of the fetch, because the credential may have been issued that early.
         let usable_until = usable_for.and_then(|usable_for| started.checked_add(usable_for));
         let lease = Lease { credential: fetched.credential, usable_until, rejected: Notify::new() };
 
@@ -167,6 +168,7 @@ impl Refresh {
         }
     }
 
+    /// Publishes a failed fetch, and keeps the last credential. A repeated error is logged only once.
     fn report(&self, latest: &watch::Sender<Latest>, why: String) {
         if latest.borrow().error.as_ref() != Some(&why) {
             tracing::warn!(event = "token_failing", %why, "credential refresh failed: {why}");
