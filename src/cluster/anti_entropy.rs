@@ -279,6 +279,7 @@ impl Membership {
         publish(&mut chitchat, roster, rows, allowance, &mut self.published);
         chitchat.self_node_state().set(PAUSES, pauses_value(pauses));
         chitchat.self_node_state().set(LEARNED, learned_value(&self.learned));
+        // The first absence creates the key. Keys are never deleted, so from then on an empty list is written too.
         if !self.absences.is_empty() || chitchat.self_node_state().get(ABSENT).is_some() {
             chitchat.self_node_state().set(ABSENT, absences_value(&self.absences));
         }
@@ -313,6 +314,7 @@ impl Membership {
         let chitchat = handle.chitchat();
         let Ok(mut chitchat) = chitchat.try_lock() else { return };
 
+        // A missing key means 0, so 0 is written only to replace an earlier step.
         if own_ms != 0 || chitchat.self_node_state().get(CLOCK_STEP).is_some() {
             chitchat.self_node_state().set(CLOCK_STEP, own_ms.to_string());
         }
@@ -331,6 +333,7 @@ impl Membership {
         self.state = State::Ended { restart: Instant::now() + RESTART_AFTER };
     }
 
+    /// Starts a new instance of chitchat. It has no values, so all of them are published and read again.
     async fn restart(&mut self) {
         let (incoming, received) = mpsc::channel(QUEUE_CAPACITY);
         let transport = Channels {
@@ -374,6 +377,7 @@ impl Membership {
         }
     }
 
+    /// Returns the values that never change: this replica's name, its capabilities and its wire version.
     fn metadata(&self) -> Vec<(String, String)> {
         // Peers receive the values in this order, so one that has the wire version also has the announcement before it.
         let Identity { slot, wire, .. } = &self.identity;
@@ -545,6 +549,7 @@ struct Channel {
 #[async_trait]
 impl Socket for Channel {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
+        // A `Syn` starts an exchange, so dropping some slows chitchat down. Replies to peers are always sent.
         if matches!(message, ChitchatMessage::Syn { .. }) && !self.pace.allows_exchange() {
             return Ok(());
         }

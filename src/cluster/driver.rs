@@ -207,6 +207,8 @@ impl<N: Net> GossipLoop<N> {
         self.unfinished = left.map(|left| (left, Instant::now() + BETWEEN_PARTS));
     }
 
+    /// Starts a tick of the ledger, sends its messages and the heartbeats, and updates this replica's health. Every
+    /// `INTERVALS` ticks it also exchanges values with chitchat and logs problems.
     async fn tick(&mut self) {
         let now = Instant::now();
         self.next_tick += self.parts.interval;
@@ -219,6 +221,7 @@ impl<N: Net> GossipLoop<N> {
         self.failed_ticks = if self.receive_failed { self.failed_ticks + 1 } else { 0 };
         self.receive_failed = false;
 
+        // Ticks must not overlap, so the remaining steps of the previous one run first.
         while self.unfinished.is_some() {
             self.resume_tick();
         }
@@ -263,6 +266,7 @@ impl<N: Net> GossipLoop<N> {
             ledger.handle_rejected(rejected, now);
             let mut blocked = ledger.blocked(now);
             let reclaimed = ledger.reclaimed();
+            // A silent pod whose share has been reclaimed is not logged as holding up ours.
             blocked.retain(|block| !reclaimed.contains(&block.who));
             (blocked, ledger.silent(now), awaits_share && ledger.has_share(now))
         });
@@ -302,6 +306,7 @@ impl<N: Net> GossipLoop<N> {
 
         self.parts.membership.set_absences(absences);
         self.parts.membership.set_configured(configured);
+        // Publish only the limits that a provider reported to this replica. Peers publish their own.
         let learned = limiter.learned().into_iter().filter(|(.., own)| *own);
         self.parts.membership.set_learned(learned.map(|(limit, unit, learned, _)| (limit, unit, learned)).collect());
         let incoming = self.parts.membership.exchange(&roster, &rows, &limiter.own_pauses(), &peers);
@@ -334,6 +339,8 @@ impl<N: Net> GossipLoop<N> {
         }
     }
 
+    /// Passes a discovery result to the ledger. Lookups slow down once the result lists this replica and every listed
+    /// address has replied.
     fn handle_lookup(&mut self, answer: Result<Answer, Unanswered>) {
         let names = self.parts.poller.discovery().names();
         self.parts.limiter.with_ledger(|ledger, now| ledger.handle_names(names, now));
@@ -405,6 +412,7 @@ impl<N: Net> GossipLoop<N> {
             return;
         }
 
+        // The ledger ignores a provider's pause, so it goes to the limiter.
         for message in incoming.iter().flat_map(|(_, messages)| messages) {
             if let Message::Pause(limit, until) = message {
                 self.parts.limiter.receive_pause(*limit, *until);
@@ -422,6 +430,8 @@ impl<N: Net> GossipLoop<N> {
     }
 
     /// Decrypts and decodes a datagram, and updates the statistics. A rejected datagram never causes a reply.
+    ///
+    /// It also records the frame's send time for the echo, and passes a chitchat message on instead of returning it.
     fn open(&mut self, length: usize, from: SocketAddr) -> Option<(Contact, Vec<Message>)> {
         let datagram = &mut self.buffer[..length];
         let received = self.parts.inbox.receive(datagram, self.parts.limiter.now()).and_then(|received| {
@@ -465,6 +475,7 @@ impl<N: Net> GossipLoop<N> {
 
     /// Records and logs the rejection of the datagram of `length` bytes in the buffer.
     fn report_rejection(&mut self, rejected: Rejected, length: usize, from: SocketAddr) {
+        // An authentic frame with a send time far from ours is evidence that one of the two clocks is wrong.
         if let Some(contact) = frame::untimely(&self.buffer[..length], rejected, self.parts.limiter.now()) {
             self.parts.limiter.with_ledger(|ledger, now| ledger.handle_untimely(from, contact, now));
         }
@@ -587,6 +598,7 @@ impl<N: Net> GossipLoop<N> {
         self.parts.limiter.with_ledger(|ledger, now| ledger.leave(now));
     }
 
+    /// Starts to leave, unless that has begun. `done` is notified when the loop ends.
     fn leave(&mut self, done: oneshot::Sender<()>) {
         match &mut self.leaving {
             Some(waiting) => waiting.push(done),

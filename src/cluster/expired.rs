@@ -24,6 +24,7 @@ impl Expired {
     pub(super) fn of(fleet: &Fleet, now: Timestamp) -> Self {
         let last_seen = |id: ReplicaId| fleet.peers.get(id).map_or(id.started(), |peer| peer.last_seen);
         let expired = fleet.roster.everybody().filter_map(|(id, _, gone)| {
+            // `gone` is `None` for a replica that is still a member, and such a replica never expires.
             let ended = gone?.max(last_seen(id));
             (now.since(ended) >= DEAD_NODE_GRACE_PERIOD).then_some(id)
         });

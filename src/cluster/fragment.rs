@@ -64,6 +64,7 @@ pub struct TooLong(pub usize);
 /// # Errors
 /// If more than [`MAX_FRAGMENTS`] would be needed.
 pub fn split(kind: Kind, id: u32, bytes: &[u8]) -> Result<Vec<Vec<u8>>, TooLong> {
+    // The kind takes one byte of the payload.
     if bytes.len() < MAX_PAYLOAD {
         let mut payload = Vec::with_capacity(1 + bytes.len());
         payload.push(kind as u8);
@@ -151,6 +152,7 @@ impl Assembler {
         let index = usize::from(*index);
         let count = usize::from(*count);
 
+        // A message that fits in one payload is never sent as a fragment.
         if !(2..=MAX_FRAGMENTS).contains(&count) || index >= count {
             return Err(Rejected::Fragment);
         }

@@ -285,6 +285,7 @@ impl Frames {
         }
     }
 
+    /// Rejects an authenticated frame that is not meant for this replica, or whose send time is too far from `now`.
     fn check(&self, fields: &Fields, now: Timestamp) -> Result<(), Rejected> {
         if fields.cluster != self.cluster {
             return Err(Rejected::Cluster);

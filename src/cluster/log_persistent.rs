@@ -107,6 +107,7 @@ impl ProblemLog {
     fn changes(&mut self, blocked: Vec<Blocked>, now: Instant) -> (Vec<Blocked>, Vec<String>) {
         let mut known = BTreeMap::new();
         let mut news = Vec::new();
+        // This is true only once, when the startup period ends. Lasting problems are then logged again, as warnings.
         let is_overdue = self.expected_until.take_if(|until| now >= *until).is_some();
 
         for block in blocked {

@@ -280,6 +280,7 @@ impl Cluster {
         let mut random = [0; 16];
         getrandom::fill(&mut random).map_err(JoinError::Randomness)?;
         let me = ReplicaId::new(limiter.now(), u128::from_ne_bytes(random));
+        // With port 0 the system picks any free port, so binding it does not prove that an earlier process is dead.
         let slot =
             Endpoint { node: config.node.as_str().into(), addr: advertise, exclusive: config.listen.port() != 0 };
         limiter.with_ledger(|ledger, _| ledger.handle_versions(config.wire, &BTreeMap::new()));

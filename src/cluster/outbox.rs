@@ -55,7 +55,9 @@ pub struct Outbox {
     peers: BTreeMap<ReplicaId, Peer>,
     /// Addresses of replicas that are not peers but still get messages, because they are leaving.
     others: BTreeMap<ReplicaId, SocketAddr>,
+    /// The send time of each replica's latest frame, which frames to that replica echo.
     heard: BTreeMap<ReplicaId, Timestamp>,
+    /// The latest message id. Receivers use the id to group the fragments of a message.
     fragments: u32,
     unsent: u64,
 }
@@ -146,6 +148,7 @@ impl Outbox {
         for transmit in transmits {
             let destinations = self.destinations(transmit.to);
             if destinations.is_empty() {
+                // A broadcast without peers is not a lost message.
                 if transmit.to != Target::Everyone {
                     self.unsent += 1;
                 }
@@ -324,6 +327,7 @@ impl Open {
 
     /// Adds a message, if it fits.
     fn add(&mut self, message: &Message) -> bool {
+        // The writer omits fields that repeat earlier messages, so it must not remember one that is removed again.
         let before = self.writer;
         let length = self.payload.len();
         self.writer.write(message, &mut self.payload);
@@ -338,6 +342,7 @@ impl Open {
 
     /// Returns the payload, or `None` if it has no messages.
     fn payload(self) -> Option<Vec<u8>> {
+        // The first byte is the payload's kind.
         (self.payload.len() > 1).then_some(self.payload)
     }
 }

@@ -92,6 +92,7 @@ impl Shards {
         for shard in (self.turn..SHARDS).chain(0..self.turn) {
             let published = &mut self.published[shard];
             let (value, next) = value(&mut spread[shard], published.next);
+            // An empty shard is published only to replace an earlier value.
             let is_unchanged = published.value.as_ref().map_or(value.is_empty(), |before| *before == value);
             if is_unchanged {
                 continue;
@@ -99,6 +100,7 @@ impl Shards {
 
             let cost = value.len() + VALUE_OVERHEAD;
             if cost > self.budget {
+                // Do not try smaller values. They could use up the budget in every interval and starve this one.
                 self.turn = shard;
                 return values;
             }
@@ -133,6 +135,7 @@ fn value(rows: &mut [&Row], first: Option<RowId>) -> (String, Option<RowId>) {
         let before = bytes.len();
         // Other replicas relay these values, so use the oldest wire version, which all of them can read.
         wire::encode(OLDEST_WIRE_VERSION, row.replica, [&Message::Row((*row).clone())], &mut bytes);
+        // The first row is always included, so that the rotation advances.
         if text::encoded_len(bytes.len()) > MAX_SHARD && before > 0 {
             bytes.truncate(before);
             return (text::encode(&bytes), Some(row_id(row)));

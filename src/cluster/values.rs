@@ -44,6 +44,7 @@ pub(super) fn learned_value(learned: &[LearnedLimit]) -> String {
     learned.truncate(MAX_LEARNED);
 
     let words = learned.iter().flat_map(|(limit, unit, learned)| {
+        // `u64::MAX` in place of `used` encodes `None`.
         let (used, left) = learned.seen.unwrap_or((u64::MAX, 0));
         [limit.bits(), *unit as u64, learned.limit, learned.others, used, left, learned.at.unix_ms()]
     });
@@ -56,6 +57,7 @@ pub(super) fn learned(value: &str) -> Vec<LearnedLimit> {
     let facts = decode::<7>(value, MAX_LEARNED);
     let known = facts.iter().filter_map(|[limit, unit, amount, others, used, left, at]| {
         let unit = Unit::ALL.into_iter().find(|known| *known as u64 == *unit)?;
+        // `u64::MAX` in place of `used` encodes `None`.
         let seen = (*used != u64::MAX).then_some((*used, *left));
         let learned = Learned { limit: *amount, others: *others, seen, at: Timestamp::from_unix_ms(*at) };
         Some((LimitId::from_bits(*limit), unit, learned))

@@ -152,6 +152,8 @@ pub fn unready(pod: &dyn AdminPod) -> Option<&'static str> {
     }
 }
 
+/// Adds the amounts of long windows that are configured but cannot be spent. One that no reachable pod holds is also
+/// shown at its quota.
 fn add_unusable(shown: &mut PodStatus, limiter: &Limiter) {
     for found in limiter.with_ledger(|ledger, now| ledger.unusable(now)) {
         if !shown.closed.iter().any(|closed| *closed.who == *found.limit) {
@@ -248,6 +250,7 @@ fn complete_limits(limits: &mut [telemetry::Limit], limiter: &Limiter, pod: &dyn
         limit.upstream_paused_ms = pauses.get(&limit.limit_id).map(|left| telemetry::ms(*left));
         limit.underused_percent = limiter.with_ledger(|ledger, now| ledger.underused_percent(&limit.limit_id, now));
         limit.excess = super::excess::of(limiter, limit, |id| pod.reserves_bound(id));
+        // A list in `deployments_by_limit` is never empty.
         limit.unexpected_429s = all.and_then(|all| all[0].rejections().unexpected(limiter.now()));
         limit.learned = learned.remove(&limit.limit_id).unwrap_or_default();
         limit.classes = all.map_or_else(Vec::new, |all| classes(limiter, all[0]));

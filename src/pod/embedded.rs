@@ -81,6 +81,7 @@ impl Pod {
             return Err(invalid(PRESET_VARIABLE, problem.to_owned()));
         }
 
+        // The cluster's defaults follow the limiter's preset, which the program may have set without the variable.
         let with_preset = |name: &str| match name {
             PRESET_VARIABLE => limiter.preset().map(|preset| preset.name().to_owned()),
             _ => environment(name),
@@ -95,6 +96,7 @@ impl Pod {
             listener = Some(TcpListener::bind(address).await.map_err(failed)?);
         }
 
+        // A limiter has a usage log only if it has a state directory.
         if settings::state_dir(&environment).is_some() && limiter.usage_log().is_none() {
             let problem = "the limiter has no state directory. Build it with Builder::from_env, or unset this variable";
             return Err(invalid("QUOTUM_STATE_DIR", problem.to_owned()));

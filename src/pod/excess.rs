@@ -28,6 +28,7 @@ pub(super) fn of(limiter: &Limiter, limit: &Limit, reserves_bound: impl Fn(&str)
     })
 }
 
+/// Returns how to prevent an excess. `is_bound` is whether all of the limit's deployments have `reserve: bound`.
 fn advice(limit: &Limit, unit: Unit, is_bound: bool) -> String {
     let counts_input = matches!(unit, Unit::Tokens | Unit::InputTokens);
     let counts_output = matches!(unit, Unit::Tokens | Unit::OutputTokens);

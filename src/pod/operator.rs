@@ -39,6 +39,8 @@ pub(super) fn is_local(request: &Request) -> bool {
         return false;
     }
 
+    // A browser on this machine also connects from loopback. Another site's page shows in `Origin`, or after DNS
+    // rebinding in `Host`.
     let all = |name| request.headers().get_all(name).iter().map(|value| value.to_str().unwrap_or_default());
     let hosts = || all(header::HOST).chain(request.uri().authority().map(Authority::as_str));
     let is_own = |origin: &str| hosts().any(|host| origin.strip_prefix("http://") == Some(host));

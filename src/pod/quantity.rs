@@ -22,6 +22,7 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     let (number, unit) = text.split_at(text.bytes().take_while(|c| c.is_ascii_digit() || *c == b'.').count());
     let unit = unit.trim();
     let name = unit.to_ascii_lowercase();
+    // Without a number, only a singular name such as `day` is accepted, and it means one of that unit.
     let found = UNITS.iter().find(|(symbol, _, names)| match number {
         "" => names.contains(&&*name),
         _ => *symbol == unit || names.contains(&name.strip_suffix('s').unwrap_or(&name)),
@@ -31,6 +32,7 @@ pub fn duration(text: &str) -> Result<Duration, String> {
         return Err(no_duration(text));
     }
 
+    // Integer arithmetic keeps fractions exact: `1.5s` is 15 * 1,000 / 10 ms.
     let (whole, fraction) = number.split_once('.').unwrap_or((if number.is_empty() { "1" } else { number }, ""));
     let digits = format!("{whole}{fraction}").parse::<u64>().ok();
     let scale = u32::try_from(fraction.len()).ok().and_then(|places| 10_u64.checked_pow(places));

@@ -58,6 +58,7 @@ impl Reread {
         let mut last = None;
         let poll = move |hasher: &RandomState| {
             let found = read();
+            // A read error is compared too, so that a file that stays unreadable is reported once.
             let hash = Some(found.as_ref().map(|found| hasher.hash_one(found)).map_err(Clone::clone));
             let has_changed = hash != last;
             last = hash;
@@ -116,6 +117,7 @@ impl Files {
                 Err(error) => error.report_to(&one.state),
             }
 
+            // The first read is not a change, so only its failure is reported.
             if !is_first || applied.is_err() {
                 (self.report)(one.what, applied);
             }

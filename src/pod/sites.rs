@@ -45,6 +45,7 @@ fn summary(site: &SiteStatus, members: usize) -> String {
         parts.push(format!("{pods} unreachable, holding {count} of {members} shares of {held}"));
     }
 
+    // `unplaced` counts the unreachable members that no name has listed, which may belong to any site.
     match (parts.is_empty(), site.unplaced) {
         (false, _) => parts.join("; "),
         (true, 0) => "no known pod".into(),
@@ -61,6 +62,7 @@ fn names(pods: &[String]) -> String {
     }
 }
 
+/// Returns a problem if the site's name does not resolve, lists no pod, or lists only unreachable pods.
 fn problem(site: &SiteStatus) -> Option<SiteProblem> {
     let name = &site.answer.name;
     let why = match &site.answer.error {

@@ -130,6 +130,7 @@ fn reject_ambiguous(text: &str) -> Result<(), WrongZone> {
     else {
         return Ok(());
     };
+    // An offset of zero means the same with either sign.
     if time.bytes().all(|byte| !byte.is_ascii_digit() || byte == b'0') {
         return Ok(());
     }

@@ -108,6 +108,7 @@ pub(crate) fn wait<T: Send + 'static>(py: Python<'_>, future: impl Future<Output
     let (done, mut result) = oneshot::channel();
     runtime.spawn(async move { done.send(task.await) });
 
+    // Python runs signal handlers only when asked to, so wait in short steps and check for Ctrl-C between them.
     loop {
         let polled =
             py.detach(|| runtime.block_on(async { tokio::time::timeout(SIGNAL_CHECK_INTERVAL, &mut result).await }));
@@ -230,6 +231,7 @@ impl Delivery {
     }
 
     fn __call__(&self, py: Python<'_>) -> PyResult<()> {
+        // If the future was cancelled, returning drops the result, which refunds its reservation.
         let result = take_result(&self.result);
         let is_wanted = !self.waiting.call_method0(py, "done")?.extract::<bool>(py)?;
         if !is_wanted {

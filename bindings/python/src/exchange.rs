@@ -77,7 +77,9 @@ impl Gate {
 }
 
 impl Gate {
+    /// Parses a request, and returns a future that counts its prompt and reserves for it.
     fn reserving(&self, endpoint: &str, content_type: &str, body: &[u8], model: Option<&str>) -> PyResult<Reserving> {
+        // If the body names no model, use the given one, or else the deployment's id.
         let model = model.or(self.deployment.as_deref()).map(|model| serde_json::Value::from(model).to_string());
         let body = parts::with_unset(&Bytes::copy_from_slice(body), model.iter().map(|model| ("model", &**model)));
         let ParsedRequest { dialect, call, prompt } = read(endpoint, content_type, body)?;
@@ -94,6 +96,7 @@ impl Gate {
 
         background::start_log();
         let metering = limiter.metering()?;
+        // Without a configured `wait`, the request waits for refunds in a burst.
         let waits = limiter.wait.is_none();
         let class = self.class.clone();
         let reserve = self.reserve;
@@ -199,6 +202,7 @@ impl State {
         passed
     }
 
+    /// Settles with the usage read so far, or refunds a request that was never sent. Also releases the slot.
     fn close(&mut self) {
         let receipt = self.reader.take().map_or_else(Receipt::default, Reader::abandon);
         self.end(if self.is_sent { End::Read(receipt) } else { End::Refund });

@@ -54,6 +54,7 @@ pub(crate) struct Reserved {
 
 impl From<Reserved> for Permit {
     fn from(Reserved { mut reservation, name, cost }: Reserved) -> Self {
+        // From here on, dropping the reservation leaves it charged instead of refunding it.
         let waited = match &mut reservation {
             Reservation::Local(held) => {
                 held.start();

@@ -210,6 +210,7 @@ impl DiscoveryPoller {
         });
         let answer = pending.as_mut().await;
         self.pending = None;
+        // Assume the shorter interval. The caller corrects that with `settled`, once it has applied the result.
         self.schedule_next(false);
 
         let mut answer = answer?;

@@ -64,6 +64,7 @@ impl<N: Net> Discovery for Names<N> {
         }
         self.latest.lock().ignore_poison().clone_from(&answers);
 
+        // The lookup fails only if every name fails. The roster learns of single failures through `names`.
         if answers.iter().all(|answer| answer.error.is_some()) {
             return Err(Unanswered {
                 why: format!("none of {self:?} gives an answer"),

@@ -81,6 +81,8 @@ impl Seeds {
         }
     }
 
+    /// Returns the seeds for several DNS names, one for each site. Their order does not matter, and names that differ
+    /// only in case or in a final dot are duplicates.
     fn of_sites(mut names: Vec<(String, u16)>) -> Result<Self, SeedError> {
         if names.len() > MAX_NAMES {
             return Err(SeedError::TooManyNames(names.len()));
@@ -131,6 +133,7 @@ impl Seeds {
             Self::Alone => Arc::new(Nowhere),
             Self::Static(addrs) => Arc::new(List::new(addrs.clone())),
             Self::Name { host, port } => Arc::new(Dns::new(Arc::clone(net), host, *port)),
+            // `parse` builds the discovery for several names on the machine's network. Rebuild it on `net`.
             Self::By(_) if self.has_sites() => Arc::new(Names::new(net, &self.names())),
             Self::By(discovery) => Arc::clone(discovery),
         }

@@ -201,6 +201,7 @@ impl<'a> Reader<'a> {
 
     pub(super) fn number(&mut self) -> Result<u64, WireError> {
         let before = self.0;
+        // With fewer bytes left than the longest encoding, a number can only fail by being cut off.
         let error = if before.len() < MAX_LENGTH { WireError::Truncated } else { WireError::Number };
         let number = take_number(&mut self.0).ok_or(error)?;
         match before[..before.len() - self.0.len()] {

@@ -11,6 +11,7 @@ use super::{unzigzag, zigzag};
 use crate::ledger::{ClassId, ClassShare, Key, MAX_CLASSES, Shares, WindowId};
 use crate::message::leb128::put_number;
 
+/// Flags a message to a single peer, which also has the fields `share` and `taken`.
 const TO_ONE: u8 = 0x10;
 
 /// Minimum encoded size in bytes of one caller class's entry: its id and three one-byte numbers.
@@ -33,6 +34,7 @@ pub(super) fn fields(shares: &Shares, row: Option<(Key, WindowId)>) -> Vec<u8> {
     put_number(shares.classes.len().min(MAX_ENCODED_CLASSES) as u64, &mut out);
     for class in shares.classes.iter().take(MAX_ENCODED_CLASSES) {
         out.extend_from_slice(&class.class.bits().to_be_bytes());
+        // The lowest bit holds `is_short`.
         put_number(class.used.min(u64::MAX / 2) * 2 + u64::from(class.is_short), &mut out);
         put_number(class.asked.saturating_sub(class.used), &mut out);
         put_number(class.can, &mut out);

@@ -62,6 +62,7 @@ impl Reader<'_> {
     pub(super) fn totals(&mut self, previous: &mut Option<(Key, WindowId)>) -> Result<Option<CallerUpdate>, WireError> {
         let flags = self.byte()?;
         let (key, window) = self.key_and_window(flags, *previous)?;
+        // Update it even if the operation turns out to be unknown, because the next message may omit these fields.
         *previous = Some((key, window));
 
         let caller = CallerId::from_bits(u128::from_be_bytes(self.array()?));
@@ -83,6 +84,7 @@ impl Reader<'_> {
             _ => return Ok(None),
         };
 
+        // The writer omits `owed` if it is 0.
         let owed = if self.0.is_empty() { 0 } else { self.number()? };
         Ok(Some(CallerUpdate { key, window, caller, given, had, owed, say }))
     }

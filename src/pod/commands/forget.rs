@@ -17,6 +17,7 @@ const RUNNING_MS: u64 = 5_000;
 
 /// Forgets `target`, or without one every unreachable pod.
 pub async fn run(target: Option<&str>, admin: &str) -> anyhow::Result<()> {
+    // An id or an address is forgotten without any check here. Other targets are first checked for signs of life.
     if let Some(target) = target
         && (ReplicaId::parse(target).is_some() || target.parse::<SocketAddr>().is_ok())
     {
@@ -80,7 +81,10 @@ fn named<'a>(status: &'a PodStatus, name: &str) -> anyhow::Result<Unreachable<'a
     }
 }
 
+/// Returns the unreachable members and the listed addresses that have never answered, each with any evidence that it
+/// is still running.
 fn unreachable(status: &PodStatus) -> Vec<Unreachable<'_>> {
+    // A pod that was never heard counts as silent since its own start or this pod's, whichever is later.
     let age = |started: u64| status.now_unix_ms.saturating_sub(started.max(status.started_unix_ms));
     let sign_of_life = |target: &str, silent_ms: u64| {
         let mut problems = status.silent.iter().chain(&status.blocked).filter(|problem| problem.who == target);

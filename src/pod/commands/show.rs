@@ -293,6 +293,7 @@ fn write_fleet_problems(status: &PodStatus, lines: &mut String) -> Result {
     }
 
     for block in &status.blocked {
+        // A pod whose share is reclaimed gets its own line below. It stays here if it blocks our share of budgets.
         if status.reclaimed.contains(&block.who) && !block.why.starts_with(Blocked::NO_USAGE_SHARE) {
             continue;
         }
@@ -452,6 +453,7 @@ fn show_excess(limit: &Limit, excess: &Excess, lines: &mut String) -> Result {
     writeln!(lines, "  {}", excess.resolve)
 }
 
+/// Writes one limit's section. `only` is the result of `this_pod_only`, so it is empty if the pod has no peers.
 fn show_limit(limit: &Limit, all_reachable: bool, only: &str, lines: &mut String) -> Result {
     let refused: u64 = limit.refused.values().sum();
     let refused =
@@ -575,6 +577,7 @@ fn show_quota(quota: &QuotaStatus, all_reachable: bool, scope: &str, lines: &mut
     writeln!(lines, ")")?;
 
     let Some(remaining) = quota.remaining else { return Ok(()) };
+    // `vested` is the part of the limit that has been released so far. `remaining` includes the unreleased rest.
     let later = quota.limit.saturating_sub(quota.vested).min(remaining);
     let left = abbreviated((remaining - later).saturating_sub(held));
     let later = if later > 0 { format!(", and {} to be released", abbreviated(later)) } else { String::new() };

@@ -112,6 +112,7 @@ impl Terms {
             "reserve" => self.reserve = Some(choice(value, &RESERVE)?),
             "default_max_tokens" => {
                 let tokens = value::text(value).ok().and_then(|text| super::quantity::amount(&text));
+                // A fraction below 1 is rejected, because the cast would turn it into 0.
                 let tokens = tokens.filter(|tokens| *tokens == 0.0 || *tokens >= 1.0);
                 let problem = || Problem::new(format!("{} is not a number of tokens", quoted(value)));
                 self.default_max_tokens = Some(tokens.ok_or_else(problem)? as u64);
@@ -156,6 +157,7 @@ impl Terms {
         Ok(())
     }
 
+    /// Reads `kind` together with `parts` and `burst`, which may be written beside it instead of inside it.
     fn set_kind(&mut self, map: &Map<String, Value>) -> Result<(), String> {
         let get = |name| map.get(name).filter(|value| !value.is_null());
         let beside: Vec<_> = ["parts", "burst"].into_iter().filter_map(|name| Some((name, get(name)?))).collect();

@@ -36,6 +36,7 @@ pub fn class_weights(settings: &Value, limits: &[(Unit, u64)]) -> Result<Vec<(St
         return Ok(Vec::new());
     }
 
+    // The default class gets its fraction from `default_priority` instead.
     fractions.remove(DEFAULT_CLASS);
     if fractions.len() > MAX_CLASSES {
         let message = format!(

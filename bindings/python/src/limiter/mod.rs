@@ -73,6 +73,7 @@ pub(crate) enum Metering {
 }
 
 impl State {
+    /// Returns the limiter that is used before `join()`. A forked child builds its own, if its parent has not reserved.
     fn local(&mut self) -> PyResult<quotum::Limiter> {
         self.check_process()?;
         if let Some(limiter) = self.local.as_ref().and_then(PerProcess::get) {
@@ -84,6 +85,7 @@ impl State {
         Ok(limiter)
     }
 
+    /// Fails in a forked child whose parent has already reserved, because both would spend the same quota.
     fn check_process(&self) -> PyResult<()> {
         match &self.local {
             Some(local) if self.has_reserved && local.get().is_none() => Err(PyRuntimeError::new_err(format!(
@@ -136,6 +138,7 @@ impl Limiter {
             drop(guard);
             Python::attach(|py| warn_if_used_again(py, &limits))?;
         }
+        // Id 0 stands for the limiter before `join()`. A pod's limiter never has that id.
         Ok((Route::Local(limiter, 0), false))
     }
 
@@ -158,6 +161,8 @@ impl Limiter {
         }
     }
 
+    /// Returns where slots and wrapped clients' requests are reserved. After `join()` that is always the pod, even in
+    /// the owner, because all workers share its table of slots and its usage estimates.
     pub(crate) fn metering(&self) -> PyResult<Metering> {
         let (route, _) = self.route(true)?;
         let state = &mut *lock(&self.state);
@@ -190,6 +195,7 @@ impl Limiter {
         let Some(class) = class else { return Ok(()) };
         let state = lock(&self.state);
         let mut all = state.limits.deployments.values().map(|deployment| &deployment.classes);
+        // The default class need not be listed, but it exists only if the limiter has classes.
         match all.find(|classes| !classes.contains_key(class) && (classes.is_empty() || class != DEFAULT_CLASS)) {
             None => Ok(()),
             Some(classes) => Err(PyValueError::new_err(format!(
@@ -233,6 +239,8 @@ impl Limiter {
 
         let state = lock(&self.state);
         state.check_process()?;
+        // Settings have a successor if unused quota is passed on at exit, to other pods or through a state directory.
+        // A limiter that has joined without one can join again, but only with settings that have one.
         match &state.joined {
             // The parent joined before the fork. This child connects on first use.
             Some(joined) if joined.member.get().is_none() && joined.membership.settings.has_successor() => {

@@ -49,6 +49,7 @@ pub(crate) struct Account {
 
 impl Account {
     pub(crate) fn try_acquire(&self, cost: Cost) -> Result<AccountPermit, Box<Refusal>> {
+        // If the quotas reject the request, the budgets' permit is dropped, which refunds it.
         let budgets = self.budgets.as_ref().map(|budgets| budgets.try_acquire(cost.usd().unwrap_or_default()));
         let budgets = budgets.transpose().map_err(|denied| Refusal::of_budget(&denied))?;
         let quotas = self.quotas.as_ref().map(|quotas| quotas.try_acquire(cost.claim()));

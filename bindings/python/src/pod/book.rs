@@ -133,7 +133,7 @@ impl Book {
         let served = Configured { limiter, deployments: BTreeMap::new(), by_worker: BTreeMap::new() };
 
         // Start reservation ids at a random value, so that ids issued by a worker that ran the limiter earlier match no
-        // reservation here.
+        // reservation here. The lowest bit is set, because id 0 means that there is no reservation.
         let first = getrandom::u64().map_err(|error| error.to_string())? >> 12;
         let all_open = OpenReservations { workers: BTreeSet::from([OWNER_WORKER]), ..OpenReservations::default() };
         let open = Mutex::new(all_open);
@@ -169,6 +169,7 @@ impl Book {
         let mut served = self.configured.write().ignore_poison();
         let mut declared = lock(&self.direct);
 
+        // Keep the deployments that were declared earlier, because other workers may still use them.
         for (id, deployment) in &declared.deployments {
             limits.deployments.entry(id.clone()).or_insert_with(|| deployment.clone());
         }
@@ -275,6 +276,8 @@ impl Book {
 
     /// Marks all of this pod's currently spendable quota as used. The worker that ran the limiter before died without
     /// saving its state, and may have spent it.
+    ///
+    /// It also blocks per-caller reservations for the rest of the minute.
     pub(crate) fn forfeit(&self) {
         let served = self.configured.read().ignore_poison();
 
@@ -320,6 +323,7 @@ impl Book {
     fn granted(&self, granted: Granted<'_, Candidate<'_>>, request: &Request, worker: u64) -> Reply {
         let deployment = granted.candidate.id.to_owned();
         if Arc::ptr_eq(&granted.candidate.deployment, &self.unlimited) {
+            // Id 0 tells the worker that the deployment has no limit, so there is nothing to settle.
             return Reply::Granted { id: 0, deployment, until: f64::MAX, slot: None };
         }
 
@@ -400,6 +404,7 @@ impl Book {
         found.adapt(head);
     }
 
+    /// Stores a reservation of a Python `Limiter` and its slot, and returns the reply to its worker.
     fn reserved(&self, Admitted { mut held, until, slot, feedback }: Admitted, worker: u64) -> Reply {
         // The worker may send its request as soon as it has the reply.
         held.start();
@@ -430,6 +435,7 @@ impl Book {
         Some((Arc::clone(payment), change(charge)))
     }
 
+    /// Stores a reservation of LiteLLM, which expires unless it is settled. Returns `None` if its worker has exited.
     pub(super) fn insert_charge(
         &self,
         charge: Charge,
@@ -453,6 +459,7 @@ impl Book {
             return None;
         }
 
+        // Ids increase, so the first entries are the oldest. Expired ones are forgotten and stay charged.
         while let Some(oldest) = open.reservations.first_entry()
             && oldest.get().expires.is_some_and(|at| at < now)
         {
@@ -501,6 +508,7 @@ impl Book {
     pub(crate) fn learn_from_headers(&self, id: u64, headers: &BTreeMap<String, String>, refusal: Option<&str>) {
         let found = self.all_open().reservations.get(&id).and_then(|open| Some((open.context.clone()?, open.snapshot)));
         let Some((asked, mark)) = found else { return };
+        // Some responses, such as that to a token count, do not describe the limits of ordinary requests.
         if !asked.prompts.shows_limits(refusal.is_none()) {
             return;
         }
@@ -513,6 +521,7 @@ impl Book {
         let headers = headers.collect();
         let profile = asked.deployment.profile;
         let shortage = profile.learn_from(asked.caller, &asked.handle, mark, (&headers, refusal), asked.estimate());
+        // An unconfirmed shortage rests on one caller's 429s, which must not pause the deployment for all callers.
         if let Some(shortage) = shortage
             && shortage.unconfirmed.is_none()
         {
@@ -533,6 +542,7 @@ impl Book {
     pub(super) fn settle_stopped(&self, id: u64, stream: StoppedStream) {
         let Some(mut open) = self.all_open().reservations.remove(&id) else { return };
 
+        // The charge is estimated from the text so far. With `reserve: bound`, the usage counts as unreported.
         let outcome = match (&mut open.held, &open.payment) {
             (Held::Request(charge), Some(payment)) if !payment.is_strict => {
                 *charge.observation() = Observation::of_unfinished_stream(stream.text_bytes, stream.prompt);
@@ -581,6 +591,7 @@ fn charge_spendable(handle: &Handle) -> bool {
         while amount > 0 {
             match handle.probe(nothing.with(standing.quota.unit(), amount)) {
                 Ok(mut permit) => {
+                    // A started permit stays charged when it is dropped.
                     permit.start();
                     charged = true;
                     break;

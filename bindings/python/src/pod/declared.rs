@@ -32,6 +32,7 @@ pub(super) fn parse(deployments: &str) -> Result<Vec<Declared>, String> {
     };
     let mut all = written.into_iter().map(read).collect::<Result<Vec<Declared>, _>>()?;
 
+    // Deployments that share a limit must agree on its buckets. Combine their settings, then copy them to each.
     let mut limits: BTreeMap<String, SharedLimit> = BTreeMap::new();
     let mut names = Vec::new();
     for one in &mut all {

@@ -54,6 +54,7 @@ impl Limits {
         })
     }
 
+    /// Registers the per-caller limits with the limiter. Their windows must be known before the pod joins its fleet.
     pub(super) fn register(&self, limiter: &Limiter) -> Result<(), String> {
         for template in &self.templates {
             template.find(limiter)?;
@@ -82,6 +83,7 @@ impl Limits {
 }
 
 impl Template {
+    /// Registers this limit with the limiter, and returns its handles. A limit that has only slots has none.
     pub(crate) fn find(&self, limiter: &Limiter) -> Result<Accounts, String> {
         if let Some(limit) = self.max_parallel_requests {
             limiter.caller_slots(&self.each, limit).map_err(|error| error.to_string())?;
@@ -125,6 +127,8 @@ impl Source {
         }
     }
 
+    /// Reserves, waiting if necessary. A `wait` that is longer than a transfer from peers can take makes the request
+    /// queue for quota, and a shutdown of the process ends that wait.
     pub(crate) async fn acquire(&self, cost: Cost) -> Result<Held, Box<Refusal>> {
         match self {
             Self::Deployment(id, handle) if handle.policy().wait > STEP_WAIT => {
@@ -178,6 +182,7 @@ impl Held {
         }
     }
 
+    /// Closes the reservation. With `End::Keep`, or an ending that does not fit its kind, it stays charged in full.
     pub(crate) fn end(self, end: End) {
         match (self, end) {
             (Self::Deployment(permit), End::Settle(actual)) => permit.settle_claim(actual.claim()),
@@ -192,6 +197,7 @@ impl Held {
     }
 }
 
+/// Settles a LiteLLM request by its outcome. Counts that are implausibly large are not used.
 fn settle(mut charge: Charge, outcome: Outcome) {
     if outcome != Outcome::Unsent {
         charge.start();

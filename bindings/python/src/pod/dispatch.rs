@@ -29,6 +29,7 @@ impl Shared {
         unless_draining(self.deliver(ask)).await.unwrap_or_else(|refusal| Reply::Refused(*refusal))
     }
 
+    /// Passes a request to the current owner. If that exits before it replies, the request goes to the next one.
     async fn deliver(self: &Arc<Self>, ask: WorkerRequest) -> Reply {
         let deadline = Instant::now() + OWNER_TIMEOUT;
         let mut roles = self.role.subscribe();
@@ -80,6 +81,7 @@ impl Shared {
         let waits = declared.iter().map(|one| one.burst_wait).chain(undeclared).chain(default);
         let longest = if request.waits { waits.max().unwrap_or_default() } else { Duration::ZERO };
 
+        // Each candidate may also wait for a transfer from peers, and for their reply about a slot.
         let has_slots = declared.iter().any(|one| one.max_parallel_requests.is_some());
         let step = if has_slots { STEP_WAIT + ROUND_TRIP } else { STEP_WAIT };
         let fetches = step * request.levels.iter().flatten().count() as u32;
@@ -107,6 +109,7 @@ impl Shared {
             }
             other => matches!(other, WorkerRequest::AcquireSlot { .. }),
         };
+        // A new owner grants no slot until the workers have had time to reclaim those of their running requests.
         slots.opened(needs_slot).await;
 
         match ask {
@@ -123,6 +126,7 @@ impl Shared {
                 }
                 Reply::Done
             }
+            // Only a client from `Limiter.wrap` sends a status. LiteLLM sends none.
             WorkerRequest::Told { id, headers, refusal, status: Some(status) } => {
                 book.adapt(id, &Head { status, headers, refusal });
                 Reply::Done

@@ -64,6 +64,7 @@ impl Shared {
     /// Runs the pod's limiter, or connects to the worker that does and tries to take over when that one exits. Returns
     /// when this worker leaves.
     async fn run(self: Arc<Self>, worker: Worker) {
+        // A temporary state directory passes the unspent quota to the next owner if no directory is configured.
         let wants_scratch = (self.direct.is_some() || self.takes_over()) && self.settings.state_dir.is_none();
         let scratch = wants_scratch.then(|| Scratch::open(self.identity, &worker)).flatten();
         let state_dir = self.settings.state_dir.as_deref().or(scratch.as_ref().map(Scratch::path));
@@ -72,6 +73,7 @@ impl Shared {
         let mut logged = String::new();
         let mut in_time = true;
         while self.stop.borrow().is_none() {
+            // This is the election: the one worker that can bind the pod's socket name becomes the owner.
             let outcome = match listen(&self.name()) {
                 Ok((listener, _claim)) => {
                     self.run_as_owner(listener, state_dir, &mut history).await.map(|left| in_time = left)
@@ -113,6 +115,7 @@ impl Shared {
     }
 
     /// Returns whether the settings let the pod take over quota that has no holder.
+    /// Such a takeover (docs/internals/takeover.md) is not the same as a change of owner.
     fn takes_over(&self) -> bool {
         self.settings.preset == Some(Preset::WholeLimit)
             && self.settings.lost_pods != Some(LostPods::Keep)
@@ -214,6 +217,7 @@ impl Shared {
         } else {
             let mut config = self.settings.config.clone();
             if is_unknown {
+                // The previous owner may have spent this pod's share of the running windows.
                 config.first_window = FirstWindow::Wait;
             }
             let limiter = book.limiter();
@@ -226,6 +230,7 @@ impl Shared {
             let joined =
                 self.until_stopped(join(&limiter, config, admin_port.as_ref(), key_file, &self.telemetry)).await;
             *lock(&self.cluster) = joined.transpose().map_err(|error| {
+                // Unlock the state directory, so that the next attempt can open it.
                 book.close();
                 let why = settings::explain(&error);
                 match error {
@@ -329,6 +334,7 @@ impl Shared {
 /// The results of this worker's earlier attempts to run the pod's limiter or connect to it.
 #[derive(Debug, Default)]
 struct History {
+    /// Whether this worker has been connected to an owner. If it becomes the owner, it then succeeds that one.
     was_guest: bool,
     /// When this worker first failed to open the gossip port or the state directory.
     blocked_since: Option<Instant>,

@@ -35,6 +35,8 @@ impl Feedback {
         (profile != Profile::none()).then(|| Self { snapshot: profile.mark(&asked.handle), asked })
     }
 
+    /// Learns the provider's limits from a response, and pauses the deployment if necessary. A delay that the response
+    /// requests takes precedence over one that is inferred from its rate limit headers.
     pub(crate) fn adapt(&self, head: &Head) {
         let ReservationContext { deployment, handle, prompts, .. } = &self.asked;
         let mut response = Response::new(());

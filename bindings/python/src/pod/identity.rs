@@ -36,6 +36,8 @@ pub(crate) struct Membership {
 }
 
 impl Membership {
+    /// Determines the pod that a limiter joins. Limiters with the same `identity` share their limits.
+    ///
     /// `starter` is the process that started this one with `multiprocessing`.
     pub(crate) fn new(settings: Settings, limits: &Limits, starter: Option<u32>) -> Self {
         let fleet = settings.fleet_identity();
@@ -72,6 +74,8 @@ impl Membership {
                 let inherited = inherited(registration);
                 is_repeated = number > 1 && inherited.is_none();
 
+                // An ancestor's pod comes first. A main process whose children have already started a pod joins that.
+                // Any other process shares with its siblings.
                 if let Some((ancestor, identity)) = inherited {
                     worker.server = None;
                     (identity, format!("process {ancestor}, which started it, and that process's descendants"))

@@ -40,6 +40,7 @@ pub(super) async fn serve(listener: &UnixListener, shared: Arc<Shared>, book: Ar
             }
         };
 
+        // A `JoinSet` keeps finished tasks until they are joined.
         while connections.try_join_next().is_some() {}
         if is_same_user(&stream) {
             let (reader, writer) = stream.into_split();
@@ -50,6 +51,7 @@ pub(super) async fn serve(listener: &UnixListener, shared: Arc<Shared>, book: Ar
     }
 }
 
+/// Handles one worker's requests until it disconnects. Its reservations then stay charged, and its slots are released.
 async fn read_requests(
     reader: OwnedReadHalf,
     shared: Arc<Shared>,
@@ -114,6 +116,7 @@ async fn read_requests(
 
     book.abandon(worker);
     shared.workers.fetch_sub(1, Ordering::Relaxed);
+    // Stop the waiting requests first, so that none of them gets a slot after the worker's slots are released.
     waiting.shutdown().await;
     book.slot_table().abandon(worker);
 }

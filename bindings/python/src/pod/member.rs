@@ -88,6 +88,8 @@ impl Member {
         Ok((remote, lease))
     }
 
+    /// Reserves through the owner, and also returns the id of the request's slot. Until its `end` is changed, dropping
+    /// the reservation refunds it.
     async fn remote(self: Arc<Self>, call: Call) -> PyResult<(Remote, Option<u64>)> {
         match self.shared.request(WorkerRequest::Direct(call)).await {
             Reply::Reserved { id, waited, until, slot } => {

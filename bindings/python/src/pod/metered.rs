@@ -72,6 +72,7 @@ impl Deployments {
         let deployment = self.find(limiter, &id, variant).map_err(Reply::Wrong)?;
 
         let handle = deployment.handle.clone();
+        // A deployment without a provider ignores pauses, and so does a dry run.
         let obeys_pauses = variant.profile != Profile::none() && handle.policy().mode != Mode::Observe;
         let pause = || match handle.paused_until() {
             Some(until) if obeys_pauses => Some(until.since(handle.now())),
@@ -80,6 +81,7 @@ impl Deployments {
 
         let levels = [[Candidate { id: &id, deployment }]];
         let call = request.call();
+        // `waits` is set if the program has configured no `wait`.
         let max_wait = if request.waits { PAUSE_WAIT } else { handle.policy().wait };
         let mut waited = Duration::ZERO;
         loop {
@@ -88,6 +90,7 @@ impl Deployments {
                 if waited > max_wait {
                     return Err(Reply::Refused(paused(&id, left)).into());
                 }
+                // Sleep a little longer, so that the pause has also ended by the limiter's coarse clock.
                 tokio::time::sleep(left + CLOCK_LAG).await;
             }
 

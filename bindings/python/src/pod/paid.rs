@@ -58,6 +58,8 @@ impl Book {
         let metrics: &dyn Metrics = if request.is_probe { &() } else { &*self.metrics };
         let mut callers = CallerAdmission::of(&payers, demand, Vec::new(), metrics);
         let refuse = |rejection: Rejection<'_>| self.refuse_callers(&payers, rejection, &request);
+        // A request that was queued before resumes through a selector, which needs a deployment. The stand-in has no
+        // limits, so only the caller's limits decide.
         let refused = match self.stand_in_after_queue(&request) {
             Some(stand_in) => resume(&request, &callers, stand_in, refuse).await,
             None => {
@@ -127,6 +129,7 @@ impl Book {
         let Some(id) = request.paid else { return self.select(&request, None, worker, refusal).await };
         let Some((payment, reservations)) = self.with_payment(id, Charge::take_callers) else { return unpaid() };
 
+        // The selector holds the caller's reservations while it chooses, so that it can release them in the queue.
         let callers = CallerAdmission::of(&payment.payers, payment.demand, reservations, &*self.metrics);
         let reply = self.select(&request, Some(&callers), worker, |rejection| match rejection {
             Some((_, rejection @ Rejection::Caller(_))) => self.refuse_callers(&payment.payers, rejection, &request),
@@ -134,6 +137,7 @@ impl Book {
         });
         let reply = reply.await;
 
+        // The caller's reservation may have ended during the wait. A grant without it is undone.
         let is_open = self.with_payment(id, |charge| charge.attach_callers(callers.take_reservations())).is_some();
         match reply {
             Reply::Granted { id, slot, .. } if !is_open => {
@@ -147,12 +151,14 @@ impl Book {
         }
     }
 
+    /// Counts a rejection by a caller's limit, and returns the reply. A probe gets an empty list and is not counted.
     fn refuse_callers(&self, payers: &Payers, rejection: Rejection<'_>, request: &Request) -> Reply {
         let Rejection::Caller(mut rejection) = rejection else { return refusal(None) };
         if request.is_probe {
             return Reply::Room(Vec::new());
         }
 
+        // A retry is useless until one of the request's deployments has room too.
         let call = request.call();
         let candidates = self.candidates(request);
         let delays =

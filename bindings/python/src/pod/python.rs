@@ -296,6 +296,7 @@ impl Pod {
         match self.shared.role() {
             Role::Owner(book) => book.charge(&usage),
             Role::Guest(link) => {
+                // No reservation has id 0, so the owner only charges `unreserved`.
                 link.send(WorkerRequest::Settle { id: 0, end: End::Keep, unreserved: Some(usage), stopped: None })
             }
             Role::Disconnected(why) => tracing::warn!("{} tokens were not charged: {why}", tokens[3]),
@@ -428,6 +429,7 @@ impl Pod {
         decide(py, self.decision(levels, api, body, ask))
     }
 
+    /// Returns a future that measures the body and sends the request that `ask` builds to the owner.
     fn decision(
         &self,
         levels: Vec<Vec<String>>,

@@ -31,6 +31,7 @@ impl Server {
         platform::process(pid).map(|process| Self(format!("{} {}", process.pid, process.started)))
     }
 
+    /// Returns whether the server that the directory records is still running. The start time detects a reused pid.
     fn uses(directory: &Path) -> bool {
         let named = fs::read_to_string(directory.join(SERVER)).unwrap_or_default();
         named
@@ -138,6 +139,7 @@ impl Scratch {
     fn open_at(path: PathBuf, worker: &Worker) -> io::Result<Self> {
         let lock = private_dir::create(&path)?;
         lock.lock_shared()?;
+        // Another process may have removed the directory before it was locked.
         if !private_dir::is_at(&lock, &path) {
             return Err(io::ErrorKind::NotFound.into());
         }
@@ -175,6 +177,8 @@ impl Drop for Scratch {
     }
 }
 
+/// Removes a directory unless a worker or its server uses it. The exclusive lock fails while any worker holds its
+/// shared one.
 fn remove_if_unused(path: &Path) {
     if let Ok(directory) = private_dir::open(path)
         && directory.try_lock().is_ok()

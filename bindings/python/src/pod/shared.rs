@@ -79,6 +79,7 @@ impl Shared {
         })
     }
 
+    /// Makes the background task leave the pod. If it is called again, the first time limit stays.
     pub(super) fn request_stop(&self, within: Duration) {
         self.stop.send_modify(|stop| *stop = stop.or(Some(within)));
     }
@@ -87,6 +88,7 @@ impl Shared {
     pub(super) fn leave(&self, within: Duration) -> impl Future<Output = bool> + use<> {
         self.request_stop(within);
 
+        // Before it leaves a fleet, an owner waits for the other workers to release their slots.
         let drains = matches!(self.role(), Role::Owner(book) if !book.slot_table().of_guests().is_empty());
         let within = within.saturating_add(if drains { DRAIN_TIMEOUT } else { Duration::ZERO });
         let mut left = self.left.subscribe();

@@ -105,6 +105,8 @@ impl SlotTable {
         // The limit may have been removed since.
         let Ok(slots) = target.find(limiter, &self.callers) else { return };
 
+        // The request is already running and cannot be rejected, so try until a slot is free. Dropping the `JoinSet`
+        // aborts the task, which releases the slot.
         let mut task = JoinSet::new();
         task.spawn(async move {
             loop {

@@ -70,6 +70,7 @@ impl StreamTally {
         self.has_failed = event.failed;
         self.is_complete |= event.last && !event.failed;
 
+        // `Lie` is an implausible report. It discards the earlier ones too.
         match event.report {
             Report::None => {}
             Report::Told(tally) => self.tally = self.tally.then(tally),

@@ -280,6 +280,7 @@ pub(super) fn read(line: &[u8]) -> Result<WatchItem, ApiError> {
         "DELETED" => line.pod().map(|pod| WatchItem::Event(Event::Deleted(pod.clone()), pod.metadata.resource_version)),
         "BOOKMARK" => Ok(WatchItem::Bookmark(line.pod()?.metadata.resource_version)),
         _ => {
+            // An `ERROR` event has a `Status` object instead of a pod. Its code is an HTTP status, and 410 is Gone.
             let status: serde_json::Value = serde_json::from_str(line.object.get()).map_err(unavailable)?;
             match status["code"].as_u64() {
                 Some(410) => Err(ApiError::Expired),

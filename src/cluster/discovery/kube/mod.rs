@@ -80,6 +80,7 @@ struct WatchState {
     /// After a failure, the time at which the API server is retried.
     retry_at: Option<Instant>,
     warned_at: Option<Instant>,
+    /// Set once a result lists this replica and every listed address has replied. Lookups are slower from then on.
     joined: bool,
 }
 
@@ -240,6 +241,7 @@ impl<N: Net> Discovery for Kube<N> {
 
     async fn ask(&self, now: Timestamp) -> Result<Answer, Unanswered> {
         let state = &mut *self.state.lock().await;
+        // `every` is zero, so this sleep is what spaces out the lookups while the API server is unavailable.
         if state.retry_at.is_some_and(|until| Instant::now() < until) {
             tokio::time::sleep(LOOKUP_EVERY_JOINING).await;
             if let Some(dns) = &self.dns {

@@ -141,6 +141,7 @@ impl Pod {
             return None;
         }
         let ends = self.containers().iter().chain(self.auxiliary_containers()).map(Container::ended);
+        // One container without an observed exit makes the result `None`, because it may still be running.
         ends.collect::<Option<Vec<_>>>()?.into_iter().max()
     }
 
@@ -243,6 +244,7 @@ impl Pods {
             Event::Deleted(_) => _ = self.by_uid.remove(&uid),
         }
 
+        // Forget deleted pods first, starting with the earliest exit.
         while self.ended.len() > MAX_ENDED {
             let deleted = self.ended.iter().filter(|(uid, _)| !self.by_uid.contains_key(*uid));
             let oldest = deleted.min_by_key(|(_, (_, ended_by))| *ended_by);
