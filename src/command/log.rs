@@ -80,6 +80,7 @@ fn log_panic(panic: &std::panic::PanicHookInfo<'_>) {
         text += &backtrace.to_string();
     }
 
+    // A panic of the main thread ends the process, so its text must be written before that.
     if thread.name() == Some("main") {
         LogOutput::fatal(&text);
     } else {

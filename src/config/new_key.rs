@@ -27,6 +27,7 @@ pub fn add_key(path: &Path, fields: &[String]) -> anyhow::Result<()> {
 
     let old = secret_files::read(path).map_err(|error| file_error(path, error))?;
     let text = secret_files::text(path, old.clone()).map_err(|error| file_error(path, error))?;
+    // `text` lacks only the byte order mark, if the file has one.
     let byte_order_mark = &old[..old.len() - text.len()];
     let new = [byte_order_mark, with_key(path, &text, fields)?.as_bytes()].concat();
 
@@ -35,6 +36,7 @@ pub fn add_key(path: &Path, fields: &[String]) -> anyhow::Result<()> {
     Ok(write(&new).and_then(|()| file.sync_all()).inspect_err(|_| drop(write(&old)))?)
 }
 
+/// Returns the text with the key added. It is edited as text to keep its comments, and then parsed to check the edit.
 fn with_key(path: &Path, text: &str, fields: &[String]) -> Result<String, ConfigError> {
     if top_level_fields(text).iter().any(|field| CONFIG_FIELDS.contains(&field.as_str())) {
         return Err(invalid(

@@ -22,6 +22,7 @@ impl Metrics for Telemetry {
         let ns = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
         let mut ring = self.decision_ns.lock().ignore_poison();
         let index = usize::try_from(number / DECISION_SAMPLE).unwrap_or(0) % DECISIONS;
+        // The ring grows to `DECISIONS` samples, and then each new one replaces the oldest.
         match ring.get_mut(index) {
             Some(oldest) => *oldest = ns,
             None => ring.push(ns),
@@ -87,6 +88,7 @@ fn upstream_outcome(request: &EndedRequest<'_>) -> Option<UpstreamOutcome> {
         // Any other response came from a cache or from another limit.
         return (outcome == UpstreamOutcome::ServerError).then_some(UpstreamOutcome::Unreachable);
     }
+    // A response that was cut because the client left is no failure of the upstream.
     if settlement.outcome == Outcome::Cut && !settlement.is_abandoned {
         return Some(UpstreamOutcome::Cut);
     }

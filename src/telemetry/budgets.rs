@@ -192,6 +192,7 @@ pub(super) fn register(registry: &mut Registry, budgets: &[AccountUsage], fills:
     for CallerFill { each, unit, window, ratio } in fills {
         let set = vec![("each", each.clone()), ("unit", unit.clone()), ("window", window.clone())];
         let gauge = filled.get_or_create(&set);
+        // If several limits have the same labels, report the fullest.
         gauge.set(gauge.get().max(*ratio));
     }
 }

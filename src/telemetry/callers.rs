@@ -87,6 +87,7 @@ pub struct BusyCallers(Mutex<BTreeMap<String, Kind>>);
 #[derive(Debug)]
 struct Kind {
     total: CallerUsage,
+    /// The start of the current period.
     began: Instant,
     /// The start of the earliest period whose counts are kept.
     since: Instant,
@@ -140,6 +141,7 @@ impl BusyCallers {
 }
 
 impl Kind {
+    /// Starts a new period if the current one has ended. Its counts are dropped if it ended a whole period ago.
     fn rotate(&mut self, now: Instant) {
         let periods = now.saturating_duration_since(self.began).as_secs() / PERIOD.as_secs();
         if periods > 0 {
@@ -151,6 +153,7 @@ impl Kind {
         }
     }
 
+    /// Returns a caller's counts in the current period. A new caller may evict the one with the fewest requests.
     fn count(&mut self, caller: &str) -> &mut CallerUsage {
         if !self.current.contains_key(caller) && self.current.len() >= MAX_TRACKED {
             let least = self.current.iter().min_by_key(|(_, usage)| usage.requests.saturating_add(usage.rejected()));

@@ -61,6 +61,7 @@ impl History {
     pub fn hours(&self, unix_ms: u64) -> Vec<Hour> {
         let mut samples = self.0.lock().ignore_poison();
         samples.advance_to(unix_ms / MINUTE_MS);
+        // The oldest minute follows the current one in the ring buffer.
         let first = slot(samples.minute) + 1;
         let hours = samples.quotas.iter().map(|((limit, quota), minutes)| Hour {
             limit_id: limit.clone(),

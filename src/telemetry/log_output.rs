@@ -119,6 +119,7 @@ impl Queue {
         let was_idle = state.bytes == 0;
         state.bytes += line.len();
         state.lines.push_back(line.into());
+        // The thread is still busy with an earlier line. It needs no wake-up, and the output may be stalled.
         if !was_idle {
             return;
         }
@@ -166,6 +167,7 @@ impl Queue {
                 state = self.lock();
             }
 
+            // This comes last, so that the warning above finds the queue busy and does not wait for its own thread.
             state.bytes -= line.len();
             self.changed.notify_all();
         }

@@ -39,6 +39,7 @@ pub struct RecentTraffic {
 
 #[derive(Debug, Default)]
 pub(super) struct Minute {
+    /// Whole minutes since `Recent::started`.
     number: u64,
     pub(super) requests: u64,
     pub(super) rejected: u64,
@@ -57,6 +58,7 @@ impl Minute {
 #[derive(Debug)]
 pub(super) struct Recent {
     started: Instant,
+    /// The latest minutes that had a request, newest first. Idle minutes have no entry, so some may be too old.
     minutes: Mutex<VecDeque<Minute>>,
 }
 

@@ -77,6 +77,7 @@ pub(super) fn gauge_value(units: u64) -> i64 {
     i64::try_from(units).unwrap_or(i64::MAX)
 }
 
+/// Registers the metrics of deployments' limits. Returns the family `refused`, to which other rejections are added.
 pub(super) fn limits(registry: &mut Registry, status: &Status) -> Family<Labels, Counter> {
     let limit = gauges(
         registry,
@@ -276,6 +277,7 @@ pub(super) fn peers(registry: &mut Registry, status: &Status) {
         }
     }
 
+    // Blocks that affect only long windows have their own metric, in `budget_share`.
     for block in status.blocked.iter().filter(|block| !block.why.starts_with(Blocked::NO_USAGE_SHARE)) {
         blocked.get_or_create(&labels(&[("replica", &block.who)])).set(1);
     }
@@ -303,6 +305,7 @@ pub(super) fn budget_share(registry: &mut Registry, status: &Status) {
     }
 
     for block in status.blocked.iter().filter(|block| block.why.starts_with(Blocked::NO_USAGE_SHARE)) {
+        // `who` may be a silent peer's address, which is shown by name. This replica's own id names no peer.
         let name = match members.clone().find(|peer| !peer.reachable && peer.addr.to_string() == block.who) {
             Some(peer) => peer.node.as_str(),
             None if block.who == status.replica.to_string() => "(unknown)",

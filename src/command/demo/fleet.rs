@@ -73,6 +73,7 @@ async fn start_pods(folder: &Folder, options: &Options, mode: Mode, stub: &str) 
 
     let mut pods = Vec::new();
     for number in 0..options.replicas {
+        // The names are pod-a to pod-z, then pod-aa, pod-bb and so on.
         let letter = char::from(b'a' + (number % 26) as u8);
         let name = format!("pod-{}", letter.to_string().repeat(1 + number as usize / 26));
         let config = folder.path.join(format!("{name}.yaml"));
@@ -88,6 +89,7 @@ async fn start_pods(folder: &Folder, options: &Options, mode: Mode, stub: &str) 
     Ok(Some(pods))
 }
 
+/// Returns the config file of pod `number`. `gossip` has each pod's port, and is empty if the pods run alone.
 fn config_text(options: &Options, stub: &str, name: &str, gossip: &[u16], number: usize) -> String {
     let fleet = match gossip.get(number) {
         None => String::new(),

@@ -77,6 +77,7 @@ fn next_step() -> String {
     format!("Next, start three pods for your own requests, with a page that shows their usage: {program} dev")
 }
 
+/// Waits for SIGINT or SIGTERM, and returns the exit code for it: 128 plus the signal's number.
 pub(crate) async fn interrupted() -> u8 {
     let mut terminate = match signal(SignalKind::terminate()) {
         Ok(terminate) => terminate,

@@ -120,6 +120,7 @@ impl Run {
         self.admitted_max().saturating_sub(self.limit)
     }
 
+    /// Returns the mean ratio of a window's usage to what it could have used: the offered load, up to the limit.
     fn utilization(&self) -> f64 {
         let shares = self.windows.iter().zip(&self.offered).map(|((_, admitted), offered)| {
             let possible = (*offered).min(self.limit).max(1);

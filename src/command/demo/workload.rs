@@ -27,6 +27,7 @@ pub(super) fn arrivals(options: &Options, seed: u64) -> Vec<Arrival> {
 
 impl Stream {
     fn applies_to(self, arrival: &Arrival) -> bool {
+        // Any one bit selects half of the requests. A high bit is independent of the choice of replica.
         self == Self::All || (self == Self::Mix && (arrival.random_bits >> 32) & 1 == 1)
     }
 }

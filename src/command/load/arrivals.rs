@@ -59,6 +59,7 @@ impl Random {
         length: Duration,
         sized: impl Fn(&mut Self) -> Arrival,
     ) -> Vec<Arrival> {
+        // For a given count, the times of a Poisson process are independent and uniform.
         let one = |_| Arrival { at: length.mul_f64(1.0 - self.fraction()), random_bits: self.next(), ..sized(self) };
         let mut arrivals: Vec<Arrival> = (0..count.round() as u64).map(one).collect();
         arrivals.sort_by_key(|arrival| arrival.at);

@@ -71,6 +71,7 @@ impl Load {
         let mut sent = 0;
 
         loop {
+            // After the last arrival the default is never sent, because its branch is disabled.
             let next = arrivals.get(sent).copied().unwrap_or_default();
             tokio::select! {
                 biased;

@@ -85,6 +85,7 @@ impl Sums {
 
     /// Returns the cost in millionths of a dollar, or `None` if none of the usage has a price.
     pub(super) fn cost(&self) -> Option<u128> {
+        // A group without any usage, such as one with only rejections, is known to cost nothing.
         self.micros.or((self.unpriced_records == 0).then_some(0))
     }
 }

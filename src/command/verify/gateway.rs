@@ -73,6 +73,7 @@ impl Gateway {
         self.stub.clone().router().layer(map_request_with_state(self, Self::instruct_stub))
     }
 
+    /// Marks a request as arrived, and adds the headers that make the stub report its planned usage and take its time.
     async fn instruct_stub(State(this): State<Arc<Self>>, request: Request) -> Request {
         let (mut head, body) = request.into_parts();
         let body = axum::body::to_bytes(body, MAX_BODY).await.unwrap_or_default();
@@ -147,6 +148,7 @@ impl Requests for Gateway {
             let code = status.as_u16();
             let mut statuses = self.statuses.lock().unwrap_or_else(PoisonError::into_inner);
             *statuses.entry(code).or_default() += 1;
+            // If the gateway keeps sending one status and never a known one, that is probably how it rejects.
             if statuses[&code] >= MAX_UNKNOWN && !known.iter().any(|known| statuses.contains_key(known)) {
                 bail!(
                     "the gateway keeps answering {}\nIf that is how it rejects requests at its limit, add \
@@ -161,6 +163,7 @@ impl Requests for Gateway {
         if has_arrived {
             return Ok(Kind::Admitted);
         }
+        // A gateway may start a stream with a successful status, and then reject the request in an event.
         if arrival.is_stream && text.contains("\"error\"") {
             return Ok(Kind::Rejected);
         }

@@ -133,6 +133,7 @@ pub(super) struct Judge<'a> {
 impl<'a> Judge<'a> {
     pub(super) fn new(options: &'a Options, runs: &'a [Run], records: &'a [Record], time: Range<u64>) -> Self {
         let origin_ms = time.start - time.start % options.window_ms();
+        // Reversed, so that the map keeps the first arrival of a request that the gateway sent more than once.
         let arrivals = records.iter().rev().map(|record| (&*record.id, record.arrived_unix_ms)).collect();
         let counting = options.counting();
         let mut judge = Self { options, runs, origin_ms, usage: Vec::new(), counting, held: Vec::new(), arrivals };
@@ -195,6 +196,7 @@ impl<'a> Judge<'a> {
         candidates.sort_by(|one, other| {
             (one.exceeded > 0).cmp(&(other.exceeded > 0)).then(one.misfit.total_cmp(&other.misfit))
         });
+        // Keep only the best candidate of each kind of window.
         let mut kinds = BTreeSet::new();
         candidates.retain(|candidate| kinds.insert(candidate.rule.name()));
 
@@ -204,6 +206,7 @@ impl<'a> Judge<'a> {
         }
     }
 
+    /// Returns the rules that `--kind` allows, in order of preference. Fixed windows are tried at several offsets.
     fn rules(&self) -> Vec<Rule> {
         use options::Kind::{Auto, Bucket, Fixed, Sliding};
 

@@ -121,6 +121,7 @@ async fn verify(options: &Options, gateway: Arc<Gateway>, workloads: &[Workload]
     Ok(report.verdict().exit_code)
 }
 
+/// Sends one small request through each URL, and fails unless it reaches the stub. `random_bits` selects the URL.
 async fn probe(load: &Load) -> Result<()> {
     for (random_bits, url) in (0..).zip(load.urls.iter()) {
         let arrival = Arrival { prompt: 15, output: 1, max_tokens: 1, random_bits, ..Arrival::default() };
@@ -139,6 +140,7 @@ async fn probe(load: &Load) -> Result<()> {
     Ok(())
 }
 
+/// Returns the advice for a failed probe. A failure that starts with a digit is an HTTP status from the gateway.
 fn advice(failure: &str) -> &'static str {
     if failure.starts_with(|first: char| first.is_ascii_digit()) {
         "Check --model, that --header has the gateway's key, and that the model's upstream is the stub."
@@ -163,6 +165,7 @@ async fn check_retry_after(load: &Load, outcomes: &[Outcome], window: Duration) 
     let Some(wait) = last.retry_after else { return Ok(Some("missing")) };
 
     // Half of a shorter time may be within the header's rounding.
+    // Each retry is paired with the verdict on the header if that retry is admitted.
     let early = (wait > Duration::from_secs(4)).then_some((wait / 2, "too long"));
     for (number, (wait, result)) in early.into_iter().chain([(wait, "true")]).enumerate() {
         if wait > window * 2 {

@@ -40,6 +40,7 @@ impl Rule {
             Self::Fixed(starts) => usage[window(starts, step, usage.len()).start..=step].iter().sum(),
             Self::Sliding => usage[..=step].iter().rev().take(STEPS).sum(),
             Self::Bucket(capacity) => {
+                // In any interval, a bucket allows its capacity plus the refill. Take the fullest that ends here.
                 max(totals(usage[..=step].iter().rev()).map(|(used, refill)| used / (capacity + refill)))
             }
         }
@@ -57,12 +58,14 @@ impl Rule {
                 scale - self.level(usage, step) - max(rest.zip(step + 1..).map(with_holds)).max(held(step))
             }
             Self::Sliding => {
+                // The request must also fit in every later window that contains this step.
                 let leaving = |end: usize| end.checked_sub(STEPS).map_or(0.0, |start| usage[start]);
                 let changes = (step + 1..usage.len().min(step + STEPS)).map(|end| usage[end] - leaving(end));
                 let growth = totals(changes).map(|(change, _)| change);
                 scale - self.level(usage, step) - max(growth.zip(step + 1..).map(with_holds)).max(held(step))
             }
             Self::Bucket(capacity) => {
+                // Subtract what the bucket lacks before this step, and the most that later usage needs beyond refills.
                 let deficit = |(used, refill)| used - refill * scale;
                 capacity * scale
                     - max(totals(earlier.iter().rev()).map(deficit))
@@ -72,6 +75,7 @@ impl Rule {
     }
 }
 
+/// Returns the steps of the fixed window that contains `step`. `steps` is the length of the whole test.
 fn window(starts: &[usize], step: usize, steps: usize) -> Range<usize> {
     let (earlier, later) = starts.split_at(starts.partition_point(|start| *start <= step));
     *earlier.last().unwrap_or(&0)..*later.first().unwrap_or(&steps)

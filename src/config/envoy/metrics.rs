@@ -140,5 +140,6 @@ fn are_standard(mappings: &[Value]) -> bool {
         let is_plain = mapping.as_object()?.keys().all(|field| PLAIN_FIELDS.contains(&field.as_str()));
         standard.iter().position(|(name, labels)| is_plain && mapping["name"] == *name && mapping["labels"] == *labels)
     });
+    // Every mapping must be a standard one, and every standard one must be present.
     found.collect::<Option<BTreeSet<_>>>().is_some_and(|found| found.len() == standard.len())
 }

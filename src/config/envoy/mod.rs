@@ -70,6 +70,7 @@ impl Check<'_> {
             quota_mode: self.is_enabled("QUOTA_MODE"),
         };
 
+        // `native::check` replaces this once the admin address is known, which the metrics port may overlap.
         let metrics = Metrics::default();
         Some(Service {
             grpc,

@@ -107,6 +107,7 @@ pub(in crate::config) fn first_document(text: &str) -> (String, Option<usize>) {
         let after_marker = line.strip_prefix("---").or_else(|| line.strip_prefix("..."));
         let after_marker = after_marker.filter(|rest| rest.chars().next().is_none_or(char::is_whitespace));
         let content = after_marker.unwrap_or(line).trim();
+        // A line that starts with `%` is a YAML directive.
         let is_blank = content.is_empty() || content.starts_with('#') || line.starts_with('%');
 
         has_ended |= has_begun && after_marker.is_some();
@@ -350,6 +351,7 @@ impl Parser<'_> {
         let at = fields.get("unit").map_or(fields.at, |unit| unit.referenced);
         let field = fields.path("unit");
         let rate = if self.flag(&fields, "unlimited") {
+            // The number 0 is the protocol's unit `unknown`, which is the same as no unit.
             if Period::number_of(&self.string(&fields, "unit")?).is_some_and(|number| number != 0) {
                 self.problem(at, &field, "has no meaning beside unlimited. Remove one of them");
             }

@@ -163,6 +163,7 @@ fn headers(list: &str) -> Option<HeaderMap> {
         let (name, value) = entry.split_once(':')?;
         let name = HeaderName::try_from(name.trim()).ok()?;
         let value = value.trim();
+        // In gRPC, a name that ends in `-bin` has a binary value, which is sent as Base64.
         let value = if name.as_str().ends_with("-bin") { STANDARD_NO_PAD.encode(value) } else { value.to_owned() };
         let mut value = HeaderValue::try_from(value).ok()?;
         value.set_sensitive(true);

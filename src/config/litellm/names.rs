@@ -34,13 +34,14 @@ impl<'a> Reader<'a> {
         if named != "*" {
             return Ok(provider::of_pattern(named).into_iter().collect());
         }
-        // The providers are not chosen by their key variables if the entry has its own URL or key, or in an offline check.
+        // Key variables do not choose the providers offline, or if the entry has its own URL or key.
         if base.is_some() || entry.param("api_key").is_some() || self.is_offline {
             return Ok(vec!["openai", "anthropic"]);
         }
 
         let mut found: Vec<provider::Provider> = Vec::new();
-        // A provider that prefixes short model names cannot use a wildcard. Names with the same URL and keys count once.
+        // A provider that prefixes short model names cannot use a wildcard.
+        // Providers with the same URL and key variables count once.
         for provider in provider::all().filter(|one| one.model.is_empty() && self.default_url(one).is_ok()) {
             if self.variable(&provider.keys).is_some()
                 && !found.iter().any(|other| (&other.base, &other.keys) == (&provider.base, &provider.keys))

@@ -65,6 +65,7 @@ pub(super) fn access(
 pub(super) fn check_passthrough(check: &mut Check<'_>, all: &[Deployment]) {
     let passing: Vec<&Deployment> = all.iter().filter(|deployment| deployment.access.is_passthrough).collect();
     for to in passing.iter() {
+        // A request brings the credential for the origin of its model's first passthrough deployment, if it has one.
         let origin_of = |model: &str| {
             let first = passing.iter().find(|other| other.model == model)?;
             Some(origin(&first.upstream))

@@ -252,9 +252,11 @@ fn read_limits(
             section.problem("unlimited", unlimited.referenced, "contradicts `limits`. Remove one of them");
         }
     } else if has_limits || written.max_parallel_requests.is_none() {
+        // This also reports missing `limits`, which only `max_parallel_requests` makes optional.
         (deployment.quotas, paired_buckets) =
             quotas_and_buckets(section.check, written.limits.take(), at, field, deployment.provider);
     }
+    // A deployment whose limits are all in dollars still needs the placeholder quota.
     if deployment.quotas.is_empty() && !deployment.dollars.budgets.is_empty() {
         deployment.quotas.push(no_limit());
     }
@@ -300,6 +302,7 @@ fn read_policy(section: &mut Section<'_, '_>, written: &mut file::Deployment, de
     let up_to = |seconds| (Duration::ZERO, Duration::from_secs(seconds));
     deployment.edge = section.duration("edge", written.edge.clone(), up_to(2)).unwrap_or(deployment.edge);
     let max_edge = deployment.quotas.iter().map(|quota| quota.max_edge()).min();
+    // A written `edge` that is too long is an error. The default is only shortened.
     if let Some(lead) = max_edge
         && deployment.edge > lead
     {
@@ -312,6 +315,7 @@ fn read_policy(section: &mut Section<'_, '_>, written: &mut file::Deployment, de
 
     if let Some(wait) = section.duration("wait", written.wait.take(), up_to(600)) {
         deployment.wait = wait;
+        // A written `wait` also applies in a burst, unless `burst_wait` is longer.
         deployment.burst_wait = wait;
         deployment.has_default_wait = false;
     }
@@ -353,6 +357,7 @@ fn read_weights(
     deployment.cached_input = deployment.provider.cached_input;
     if let Some(Spanned { value, referenced, .. }) = written.cached_input {
         deployment.cached_input = Portion::new(value).ok();
+        // A weight of 1 is valid, and is stored as `None`.
         if deployment.cached_input.is_none() && value != 1.0 {
             let message = format!(
                 "{value} is not a weight. Write a number from 0 (cached tokens are free) to 1 (they count in full), \

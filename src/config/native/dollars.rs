@@ -88,7 +88,8 @@ fn own_price(check: &mut Check<'_>, written: &Spanned<Tree>, model: &str, parent
     price
 }
 
-/// Reads `price`, or one of its sections for a tier or for long prompts.
+/// Reads `price`, or one of its sections for a tier or for long prompts. The rates apply to prompts of more than
+/// `above` tokens, which is 0 outside `long_context`.
 fn rates(check: &mut Check<'_>, price: &mut Price, written: &Spanned<Tree>, above: u64, tier: Tier, field: &str) {
     let Tree::Map(entries) = &written.value else {
         return check.problem(written.referenced, field, "is not a mapping. Write { input: 2.50, output: 10 }");
@@ -120,6 +121,7 @@ fn rates(check: &mut Check<'_>, price: &mut Price, written: &Spanned<Tree>, abov
                     rates(check, price, value, tokens as u64, tier, &field);
                 }
             }
+            // The caller has already read this field of `long_context`.
             ("above", _) if above > 0 => {}
             _ => {
                 let known = PARTS.map(|(name, _)| name).join(", ");
@@ -226,6 +228,7 @@ impl Check<'_> {
                 dollars.pricing = Pricing::PerRequest;
                 continue;
             }
+            // Only a deployment that a file lists has a field for its price. Those derived from one have none.
             let written = fields.get(id);
             dollars.pricing = match dollars.look_up(upstream_model) {
                 Some(listing) => Pricing::Found(listing),

@@ -92,6 +92,7 @@ pub(in crate::config) fn check(
     weights.extend(litellm.weights);
     slots::share(&mut check, &mut deployments);
     deployment::fill_weights(&mut deployments, &weights);
+    // An alias copies its deployment, so aliases are added after the slots and weights are final.
     names.apply(&mut check, &mut deployments, knows_all_models);
     auth::check_passthrough(&mut check, &deployments);
     deployment::share_paired_buckets(&mut deployments);
@@ -118,6 +119,7 @@ pub(in crate::config) fn check(
     proxy.default_overruns = preset.map(Into::into).unwrap_or_default();
     check.price(&mut deployments, prices_file.as_ref(), &proxy.callers);
 
+    // Only a pod that serves the built-in stub keeps its admin port on loopback.
     let loopback_by_default = embedded_stub && check.problems.is_empty();
     let admin =
         check.pick(&flags.admin_listen, "--admin-listen", "QUOTUM_ADMIN_LISTEN", file.admin.listen, "admin.listen");

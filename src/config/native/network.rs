@@ -45,6 +45,7 @@ impl Check<'_> {
 
         let mut warnings = Vec::new();
         let proxies = ForwardProxies::read(&env, &mut warnings);
+        // The warnings so far are about the proxy variables, which are then not used.
         if is_direct {
             warnings.clear();
         }
@@ -92,6 +93,7 @@ impl Check<'_> {
             self.usable(&ca, found)
         });
         let client = certificate.and_then(|certificate| {
+            // Without `key`, the certificate's file must also contain the private key.
             let key = key.as_ref().unwrap_or(&certificate);
             let found = self.tls_files.client(&certificate.text, &key.text, &mut self.files);
             self.usable(&certificate, found)

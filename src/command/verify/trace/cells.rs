@@ -22,6 +22,7 @@ pub(super) fn starts_with_digit(cell: &str) -> bool {
 pub(super) fn tokens(cell: &str) -> Result<f64, &'static str> {
     let groups: Vec<&str> = cell.split(['.', ',', '\'', ' ', '\u{a0}', '\u{202f}']).collect();
     let is_grouped = matches!(groups[0].parse(), Ok(1..=999_u16)) && groups[1..].iter().all(|group| group.len() == 3);
+    // `5.000` could be 5 or 5,000. Other digits there must be thousands, because tokens are whole numbers.
     if is_grouped && groups.len() == 2 && cell.ends_with(".000") {
         return Err("may have decimals or a separator for thousands. Export plain numbers");
     }
@@ -43,10 +44,12 @@ pub(super) fn times(cells: &[&str], is_in_ms: bool) -> Result<Vec<f64>, usize> {
     readings.extend(DATES.map(|format| read(&|cell| local(cell, format))));
 
     let length = |times: &[f64]| times.iter().map(|time| (time - times[0]).abs()).fold(0.0, f64::max);
+    // If no format fits every cell, report the cell at which the most successful one fails.
     let furthest = readings.iter().filter_map(|reading| reading.as_ref().err().copied()).max().unwrap_or(0);
     readings.into_iter().flatten().min_by(|one, other| length(one).total_cmp(&length(other))).ok_or(furthest)
 }
 
+/// Reads a number as seconds, guessing its unit from its size. 14 digits are first tried as `YYYYMMDDhhmmss`.
 fn number(cell: &str, is_in_ms: bool) -> Option<f64> {
     if cell.len() == "20260101100000".len()
         && let Ok(time) = Timestamp::strptime("%Y%m%d%H%M%S %z", format!("{cell} +0000"))

@@ -51,6 +51,7 @@ pub(super) fn is_in_ms(title: &str) -> bool {
     has_word(title, "ms millis milliseconds")
 }
 
+/// Returns whether a row has titles for at least two roles. A flag that gives a column's number names no title.
 pub(super) fn is_header(record: &StringRecord, named: [Option<&str>; 3]) -> bool {
     let name = |role: usize| named[role].filter(|name| name.parse::<usize>().is_err());
     let is_title = |cell, role| has_role(cell, role) || name(role).is_some_and(|name| name.eq_ignore_ascii_case(cell));

@@ -26,6 +26,7 @@ pub(super) fn read(bytes: &[u8], named: [Option<&str>; 3]) -> Result<Trace> {
     let records = records(bytes)?;
     let first_rows = || records.iter().take(MAX_TITLES + 1);
     let has_numbers = |record: &StringRecord| record.iter().filter(|cell| cells::starts_with_digit(cell)).count() >= 2;
+    // The data starts after a header with known titles, or else at the first row that looks like numbers.
     let start = first_rows().position(|record| columns::is_header(record, named)).map(|header| header + 1);
     let start = start.or_else(|| first_rows().position(|record| record.len() >= 3 && has_numbers(record)));
     let (titles, records) = records.split_at(start.unwrap_or(records.len()));
@@ -37,6 +38,7 @@ pub(super) fn read(bytes: &[u8], named: [Option<&str>; 3]) -> Result<Trace> {
         columns::choose(header, width, named).with_context(|| format!("line {}", line(header.unwrap_or(first))))?;
     let columns = chosen.map(|column| columns::describe(header, column));
 
+    // The roles are 0 for the time, 1 for the input tokens and 2 for the output tokens.
     let cell = |row: usize, role: usize| records[row].get(chosen[role]).unwrap_or_default();
     let invalid = |row, role: usize, why: &str| {
         anyhow!("line {}, {}: `{:.40}` {why}", line(&records[row]), columns[role], cell(row, role))

@@ -55,7 +55,7 @@ impl Callers {
             let everyone = rule.only.is_empty().then(|| vec![b"*".to_vec(); rule.labels.len()]);
             let entries = rule.patterns().chain(&everyone);
             for (entry, setting) in entries.flat_map(|entry| rule.settings().map(move |name| (entry, name))) {
-                // A pattern hides the entry's setting if it takes precedence, lasts at least as long, has that setting too,
+                // A pattern hides the setting if it takes precedence, lasts at least as long, has that setting too,
                 // and matches all the entry's callers. It takes precedence over a general rule wherever it stands.
                 let hiding = patterns.iter().find(|(at, other, pattern)| {
                     (everyone.is_some() || (*at < i && *pattern != entry))
