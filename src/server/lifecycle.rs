@@ -203,6 +203,7 @@ impl Serving {
         if let Some(folder) = &self.state_dir {
             background_files::store(folder, &self.admin.limiter(), &mut running);
         }
+        // Dropping the entries reports their settlements.
         drop(running);
 
         if let Some(cluster) = &self.cluster {

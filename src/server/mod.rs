@@ -341,6 +341,7 @@ fn stub_deployment(stub: SocketAddr) -> Deployment {
     }
 }
 
+/// Joins the cluster. A pod without any source of peers starts to drive its limiter alone, and gets `None`.
 async fn join(config: &Config, limiter: &Limiter, admin: &TcpListener) -> Result<Option<Arc<Cluster>>, StartError> {
     let gossip = &config.gossip;
     limiter.set_lost_pods(gossip.lost_pods);

@@ -152,6 +152,7 @@ impl Account {
         })
     }
 
+    /// Returns the only limit with the given unit and window. A window is matched by name, or else by its length.
     fn select(&self, Adjustment { unit, window, .. }: &Adjustment) -> Result<&Limit, Problem> {
         let of_unit = || self.limits.iter().filter(|limit| unit.as_ref().is_none_or(|unit| limit.unit() == unit));
         let has_window = |limit: &&Limit| window.as_ref().is_none_or(|window| limit.window == *window);

@@ -186,6 +186,7 @@ impl Sources {
         self.proxy.get().map(Arc::as_ref).ok_or_else(|| Problem::unknown("This process has no per-caller limits."))
     }
 
+    /// Returns the account with these labels and values. A model is first replaced by the name it is charged under.
     fn caller(&self, mut pairs: Vec<(String, String)>) -> Result<Account, Problem> {
         let proxy = self.proxy()?;
         if self.envoy.get().is_some() && proxy.callers.count() == 0 {
@@ -207,6 +208,7 @@ impl Sources {
         proxy.callers.account(pairs)
     }
 
+    /// Returns the budget with this id, or else the only budget of the deployment or model with this name.
     fn deployment(&self, name: &str) -> Result<Account, Problem> {
         let mut all = self.deployments();
         if let Some(at) = all.iter().position(|account| account.name() == name) {

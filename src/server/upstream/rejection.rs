@@ -72,6 +72,7 @@ pub(in crate::server) enum RejectionCause {
     InOtherAccount,
     /// The request is larger than the upstream's whole rate limit. Groq reports this with 413.
     ExceedsUpstreamLimit,
+    /// The account has no credit or its key is invalid, although the status is 400.
     UnusableAccount,
     /// The server has not loaded the model yet.
     Loading,
@@ -163,6 +164,7 @@ pub(in crate::server) async fn read(
     within: Duration,
 ) -> (Result<Response<PeekedBody>, Failure>, String) {
     let (response, text) = peek(response, within, |_| false).await;
+    // A body that is still open below the size limit has timed out.
     if response.body().error.is_some() || (response.body().is_open() && text.len() < MAX_INSPECTED) {
         return (Err(Failure::Broken("the error response was cut short".into())), String::new());
     }

@@ -98,6 +98,7 @@ impl AccessRules {
                     label => caller.label(label, headers),
                 };
 
+                // A pattern that needs a specific value does not apply to a request with another value, or with none.
                 if let Some(listed) = listed
                     && !value_matches(label, listed, value?)
                 {

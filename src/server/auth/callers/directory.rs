@@ -204,6 +204,7 @@ impl CallerTable {
     fn limits(&self, labels: &[String], values: &LabelValues) -> Option<&Limits> {
         match self.key(labels, values) {
             Some(Key { own: Some(own), .. }) if labels == [KEY] => Some(own),
+            // A key with identity headers is a gateway's, to which rules for each key never apply.
             Some(key) if !key.known.headers.is_empty() => None,
             _ => {
                 let template = self.templates.iter().find(|template| template.labels == labels)?;

@@ -62,6 +62,7 @@ impl Authenticated {
         };
         let is_default =
             || parts::field(&call.body, "fallbacks").is_some_and(|json| json.starts_with('"') || is_litellms());
+        // If the other models cannot be determined, the request might use any group.
         let is_unreadable = names.len() > MAX_OTHER_MODELS
             || (names.iter().any(String::is_empty) && !is_default())
             || call.other_model_field() == Some("model");

@@ -84,6 +84,7 @@ impl<T: Clone> Template<T> {
 
     /// Returns the setting that a caller has unless `only` names it exactly.
     pub(super) fn unlisted(&self, values: &[impl AsRef<[u8]>]) -> Option<&T> {
+        // The first matching pattern in the file takes precedence.
         let by_pattern = self.index.matching(values).min().map(|at| &self.patterns[at].1);
         by_pattern.or(self.general.as_ref()).map(|setting| &setting.value)
     }

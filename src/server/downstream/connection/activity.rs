@@ -157,6 +157,7 @@ impl Activity {
     /// Records the result of a write, to detect a caller that has stopped reading.
     pub(super) fn wrote<T>(&self, written: &Poll<io::Result<T>>) {
         if written.is_pending() {
+            // Only the first blocked write sets the time. Adding 1 keeps 0 free to mean "not blocked".
             let now = self.now_ms() + 1;
             let _ = self.stalled_ms.compare_exchange(0, now, Ordering::Relaxed, Ordering::Relaxed);
             return;

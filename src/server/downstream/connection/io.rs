@@ -100,6 +100,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin> AsyncRead for TrackedIo<I> {
         }
 
         let received = &buf.filled()[before..];
+        // The caller has half-closed during a request. Delay the EOF, because it may still read the response.
         if received.is_empty() && buf.remaining() > 0 && !this.activity.is_idle() {
             return this.closed.insert(Grace::start()).poll(cx).map(Ok);
         }

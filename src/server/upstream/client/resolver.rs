@@ -77,7 +77,7 @@ impl Resolver {
         Ok(addresses)
     }
 
-    /// Runs `query` unless a lookup of this host is running.
+    /// Runs `query` unless a lookup of this host is running. Falls back to the last addresses if DNS fails or is slow.
     async fn answer(&self, host: &str, query: BoxFuture<'static, io::Result<Addresses>>) -> Result<Addresses, String> {
         let start = || {
             let lookup = Lookup::default();
@@ -96,6 +96,7 @@ impl Resolver {
         };
 
         let last = self.hosts().get(host).and_then(|known| known.last.clone()).filter(|(at, _)| at.elapsed() < MAX_AGE);
+        // Without addresses to fall back to, wait for the lookup however long it takes.
         let Some((_, addresses)) = last else {
             self.failing.remove(host);
             return lookup.wait().await.clone();
@@ -105,6 +106,7 @@ impl Resolver {
         Ok(addresses)
     }
 
+    /// Runs a query and stores its answer. A temporary failure keeps the last addresses, and any other removes them.
     async fn look_up(
         self,
         name: String,
