@@ -137,6 +137,7 @@ impl<'a> Future for Acquire<'a> {
 
         let (requested_at, admission) = match this.state {
             Waiting::NotAsked => {
+                // A reconfiguration may have replaced the deployment, and a replaced one has no fast path.
                 let handle = handle.current();
                 this.handle = handle;
                 let now = handle.deployment.inner.clock.now();

@@ -18,6 +18,7 @@ impl Inner {
         if standing.remaining() >= requested.max(1) {
             let Core { ledger, below_limit, .. } = &mut *self.lock();
             if is_below_limit(denied, standing.vested, ledger.fleet().has_lost_peer(self.clock.now())) {
+                // All callers' limits and budgets are counted under the empty name.
                 below_limit.count("");
             }
         }
@@ -25,6 +26,7 @@ impl Inner {
         let is_for_silence = match denied {
             Denied::Unreachable { why, .. } => matches!(why, Obstacle::PeersSilent | Obstacle::NoShare),
             Denied::Exhausted { standing, .. } => {
+                // Silence is the cause if the request fits the limit, but not without the unreachable quota.
                 let left = standing.limit.saturating_sub(standing.used);
                 left >= requested.max(1) && left.saturating_sub(standing.margin_unreachable) < requested.max(1)
             }

@@ -26,6 +26,7 @@ impl BelowLimit {
 pub(super) fn is_below_limit(denied: &Denied, released: u64, has_lost_peer: bool) -> bool {
     let standing = denied.standing();
     let unused = released.saturating_sub(standing.used);
+    // Unreachable quota counts as missing only beyond the part of the limit that has not been released yet.
     let missing = standing.margin_unreachable.saturating_sub(standing.limit.saturating_sub(released));
     let exceeds = |amount: u64, percent: u128| u128::from(amount) * 100 > u128::from(released) * percent;
 

@@ -88,6 +88,7 @@ impl GuardedClock {
     #[inline]
     pub(super) fn now(&self) -> Timestamp {
         let wall = self.source.unix_ms();
+        // After a step back, the difference wraps to a large value, so that is checked too.
         let is_checked = wall.wrapping_sub(self.checked_ms.load(Relaxed)) < CHECK_EVERY_MS;
         Timestamp::from_unix_ms(if is_checked { wall } else { self.check(None).unwrap_or(wall) })
     }
@@ -104,6 +105,7 @@ impl GuardedClock {
 
     /// Applies the peers' view of the step. It can be lost to a concurrent reading, so repeat it at every tick.
     pub(super) fn handle_support(&self, step_ms: i64, support: Support) {
+        // The peers' view applies only if the step that they judged is still the current one.
         self.check(agree(step_ms, self.step_ms()).then_some(support));
     }
 

@@ -280,6 +280,7 @@ impl Handle {
     #[cold]
     fn take_out_of_line(&self, claim: Claim, now: Timestamp, stuck: &Counter) -> bool {
         let counters = &self.deployment.counters;
+        // The fast path has charged each counter before `stuck` in one window. A failure must roll those back too.
         let index = counters.iter().take_while(|counter| !std::ptr::eq(*counter, stuck)).count();
         let taken = counters[..index].iter();
         let taken = taken.map(|counter| (counter, counter.position_at(now.unix_ms(), 0).0, claim.amount(counter.unit)));
@@ -307,6 +308,7 @@ impl Handle {
         for (counter, number, amount) in charges {
             parked |= counter.ring.refund(number, amount).is_some_and(|after| after.queued);
         }
+        // Requests are queued for a refunded wallet, and may fit now.
         if parked {
             self.recheck();
         }

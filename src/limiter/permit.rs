@@ -109,6 +109,7 @@ impl Permit<'_> {
     /// [`wait_in_burst`](crate::Acquire::wait_in_burst), convert either all permits of a deployment or none.
     pub fn into_owned(mut self) -> Permit<'static> {
         let handle = Cow::Owned(self.handle.as_ref().clone());
+        // `self` is dropped on return. Marking it as settled and uncounted leaves both duties to the new permit.
         let state = std::mem::replace(&mut self.state, Charge::Settled);
 
         let was_counted = std::mem::take(&mut self.is_counted);

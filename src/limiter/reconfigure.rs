@@ -152,6 +152,7 @@ impl Core {
             let heavy = self.replace(heavy);
             let heavy_hitters = heavy_hitters.map(|heavy_hitters| (heavy_hitters, heavy));
 
+            // The default class has no separate handle, because the deployment's own handle serves it.
             if class == next.class {
                 next.heavy_hitters = heavy_hitters;
             } else {

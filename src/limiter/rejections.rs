@@ -68,6 +68,7 @@ impl Rejections {
     /// Counts a rejection, and returns whether the score has reached the threshold.
     pub(crate) fn count_rejection(&self) -> bool {
         let score = self.score.fetch_add(REJECTION, Ordering::Relaxed).saturating_add(REJECTION);
+        // The cap lets the score fall below the threshold as soon as the rejections end.
         self.score.fetch_min(THRESHOLD, Ordering::Relaxed);
         score >= THRESHOLD
     }

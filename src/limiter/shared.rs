@@ -74,7 +74,7 @@ pub(super) struct Core {
     pub(super) pauses: BTreeMap<LimitId, Arc<Pause>>,
     /// Wakes the cluster loop when there is an urgent message to send or a new deadline.
     pub(super) driver: Option<Waker>,
-    /// Whether a request was queued since the cluster loop last polled for work.
+    /// Whether a request was queued, or other work became due sooner, since the cluster loop last polled.
     pub(super) parked: bool,
 }
 
@@ -218,6 +218,7 @@ impl Core {
     pub(super) fn take_served(&mut self) -> Vec<Waker> {
         let mut wake = Vec::new();
         while let Some((ticket, admission)) = self.ledger.poll_served() {
+            // A request that is still queued is woken without a decision, so that it can revise its estimate.
             wake.extend(match admission {
                 Admission::Queued(_) => self.waiters.waker(&ticket),
                 decided => self.waiters.decide(&ticket, decided),

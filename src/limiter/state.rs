@@ -53,6 +53,8 @@ impl StateFile {
 
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes).map_err(io_error)?;
+        // A readable file without a result is from another boot. A corrupt file from this boot is not ignored, because
+        // it may have recorded shares of the current windows.
         let saved = Saved::read(&bytes, boot).or_else(|| {
             let is_ignored = is_new || Saved::is_readable(&bytes) || predates_boot(&file);
             (!is_ignored).then(|| Saved::unreadable(now))

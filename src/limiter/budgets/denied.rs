@@ -103,6 +103,7 @@ impl BudgetDenied {
         let standing = self.standing();
         let requested = self.requested;
         let BudgetStanding { budget, limit, used, .. } = standing;
+        // `used` is capped at the limit. Adding the debt shows what was really spent.
         let debt = if used < limit { 0 } else { self.inner.denied.standing().debt };
         let used = Usd::from_micros(used.micros().saturating_add(debt));
 

@@ -17,6 +17,7 @@ use crate::protocols::debts::{Debt, Debts};
 use crate::quota::{CallerId, Quota, Standing, Timestamp, Unit};
 
 impl Inner {
+    /// Runs `read` on the debts. While there are none, it returns the default value without taking their lock.
     pub(super) fn read_debts<T: Default>(&self, read: impl FnOnce(&Debts) -> T) -> T {
         let SharedDebts { debts, is_in_use } = &self.callers.debts;
         if !is_in_use.load(Ordering::Acquire) {
@@ -145,6 +146,8 @@ impl FleetDebt {
         let spare = self.capacity.saturating_sub(needed);
         let per_window = owed.per_window.saturating_add(owed.expiring);
 
+        // If the debts take too much of each window, the request waits until they have shrunk to `spare`. Otherwise
+        // it waits at most for the end of the current window.
         let repaid = if per_window > spare {
             let windows = owed.total().saturating_sub(spare).div_ceil(per_window.min(self.capacity));
             self.after(windows)

@@ -87,6 +87,7 @@ impl Inner {
         self.publish(effects);
     }
 
+    /// Sends the shards' messages and wakes their waiters. Call it after releasing the shards' locks.
     fn publish(&self, effects: Effects) {
         if effects.unplaced > 0 {
             self.callers.unplaced.fetch_add(effects.unplaced, Ordering::Relaxed);
@@ -177,6 +178,7 @@ impl Inner {
             let mut shard = table.shard(totals.caller);
             shard.accounts.handle(from, &totals, &fleet, now);
 
+            // The message may be the reply to a usage query. Each woken task checks that itself.
             let readers = shard.usage_waiters.range((totals.caller, 0)..=(totals.caller, u64::MAX));
             effects.wake.extend(readers.map(|(_, waker)| waker.clone()));
             effects.add(shard.effects());

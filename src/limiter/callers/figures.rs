@@ -64,6 +64,7 @@ impl Caller {
                     return Poll::Ready(());
                 }
 
+                // Several tasks can wait for one caller. Each takes an unused number once, and keeps it across polls.
                 let last = part.usage_waiters.range((self.id, 0)..=(self.id, u64::MAX)).next_back();
                 let number = *reader.number.get_or_insert(last.map_or(0, |((_, number), _)| number + 1));
                 part.usage_waiters.insert((self.id, number), cx.waker().clone());
@@ -143,6 +144,7 @@ impl CallerPermit {
             starts: [UNCHARGED; _],
         });
 
+        // Record only the quotas that the guard did not cover yet, so that none is counted twice.
         let marked = std::mem::replace(&mut guard.starts, self.starts);
         let unmarked = std::array::from_fn(|at| if marked[at] == UNCHARGED { self.starts[at] } else { UNCHARGED });
         guard.record(unmarked, true);
@@ -166,6 +168,7 @@ impl CallerPermit {
 }
 
 impl InFlight {
+    /// Adds the claim to the amount in flight of each quota that `starts` has a window for, or removes it from there.
     fn record(&self, starts: Starts, has_started: bool) {
         for (limited, start) in self.of.limits.iter().zip(starts).filter(|(_, start)| *start != UNCHARGED) {
             // Request counts are never refunded once the request is sent, so they are not reported as in flight.

@@ -51,6 +51,7 @@ pub(super) struct Decision<'a> {
 
 impl<'a> Decision<'a> {
     fn new(inner: &'a Inner, core: &mut Core, ticket: Ticket, request: Option<Request>) -> Self {
+        // Register under the same lock, or a decision before the first poll would be lost. That poll sets the waker.
         core.usage_waiters.park(ticket, Waker::noop());
         Self { inner, ticket: Some(ticket), request }
     }
@@ -70,6 +71,7 @@ impl Future for Decision<'_> {
 impl Drop for Decision<'_> {
     fn drop(&mut self) {
         let Some(ticket) = self.ticket else { return };
+        // A reservation that was admitted but never returned is refunded. A wait for a backup has nothing to undo.
         self.inner.with_core(|core, now| match (core.usage_waiters.remove(&ticket), self.request) {
             (Some(Ok(())), Some(Request { key, limit, cost, .. })) => {
                 core.ledger.usage_mut().settle(key, limit, cost, 0, now);

@@ -133,6 +133,7 @@ fn replace(of: &CallerLimit, caller: CallerId, starts: Starts, reserved: Claim, 
 /// Replaces the reserved amount with the actual usage in one quota.
 pub(super) fn give_back(of: &CallerLimit, caller: CallerId, index: usize, start: Timestamp, reserved: u64, used: u64) {
     let CallerQuota { accounts, amount, wallet, .. } = &of.limits[index];
+    // A refund that the handle's wallet accepts needs no lock.
     let is_done = reserved == used
         || (reserved > used && wallet.as_ref().is_some_and(|wallet| wallet.put(start, reserved - used)));
     if is_done {

@@ -252,7 +252,8 @@ impl Caller {
         })
     }
 
-    /// Returns the status of one quota, and the fleet-wide usage that it is based on.
+    /// Returns the status of one quota, and the fleet-wide usage that it is based on. `was_exhausted` means that a
+    /// request has just been rejected for lack of rights.
     pub(super) fn standing(&self, limited: &CallerQuota, was_exhausted: bool) -> (Standing, Usage) {
         let now = self.of.inner.now_for_callers();
         let quota = limited.quota;
@@ -347,6 +348,8 @@ impl Caller {
         let now = self.of.inner.now_for_callers();
         self.of.limits.iter().fold(first, |denied, limited| {
             let is_named = Arc::ptr_eq(&denied.template, &self.of.name) && denied.denied.by() == limited.quota;
+            // Skip the quota that has rejected, and any whose window ends by the retry time. A rejection without a
+            // retry time is permanent, so nothing replaces it.
             if is_named
                 || denied.denied.retry_after().is_none_or(|after| limited.window_at(now).end() <= now.plus(after))
             {
@@ -410,6 +413,7 @@ impl Caller {
         self.of.limits.first().map_or(1, |first| self.of.inner.snapshot(first.window_at(now).start(), now).size())
     }
 
+    /// Builds the rejection by one quota. Its retry time is the end of the window, unless quota may return sooner.
     fn denied_by(&self, limited: &CallerQuota, claim: Claim, reason: RejectReason) -> CallerDenied {
         let now = self.of.inner.now_for_callers();
         let is_short = limited.table().is_some();
@@ -495,6 +499,7 @@ impl<'a> Reserving<'a> {
         &self.of.limits[self.index]
     }
 
+    /// Returns whether another whole try fits in the limiter's longest wait.
     fn has_time_for_retry(&self) -> bool {
         let inner = &self.of.inner;
         let waited = self.since.map_or(Duration::ZERO, |since| inner.now_for_callers().since(since));

@@ -6,6 +6,7 @@ use super::permit::CallerPermit;
 use super::template::{Caller, CallerLimit, CallerQuota};
 use crate::quota::{CallerId, Claim, Quota, Timestamp};
 
+/// Returns a handle for the caller that has only the quota `limited`.
 fn single(id: CallerId, of: &CallerLimit, limited: &CallerQuota) -> Caller {
     let limits = Box::new([CallerQuota { wallet: None, ..limited.clone() }]);
     Caller::new(id, Arc::new(CallerLimit { inner: Arc::clone(&of.inner), name: Arc::clone(&of.name), limits }))
@@ -41,6 +42,7 @@ impl Caller {
 
             let here = caller.standings().iter().fold(amount, |min, standing| min.min(standing.spendable));
             let paid = caller.try_acquire(Claim::NOTHING.with(unit, here)).map_or(0, |mut permit| {
+                // A started permit stays charged when it is dropped.
                 permit.start();
                 here
             });
@@ -77,6 +79,7 @@ impl CallerPermit {
             let reserved = self.claim().amount(unit);
             let used = actual.amount(unit);
 
+            // Only sliding windows and buckets look back. A fixed window takes an overrun itself.
             if used <= reserved || quota.lookback().is_zero() {
                 super::permit::give_back(&of, self.caller, index, start, reserved, used);
                 continue;

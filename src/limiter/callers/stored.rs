@@ -83,6 +83,7 @@ impl Voucher {
             return Some(false);
         }
 
+        // Only a pod that has a share in a healthy fleet is sure to have pulled the voucher's rows.
         let used = limiter.inner.with_core(|core, now| {
             let usage = core.ledger.usage_mut();
             (usage.is_active() && usage.is_healthy()).then(|| usage.figures(&key, limit, now).used)

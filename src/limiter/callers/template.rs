@@ -61,6 +61,7 @@ impl Caller {
 
 impl Clone for Caller {
     fn clone(&self) -> Self {
+        // All clones must share the same wallets, because an account fills only one.
         let kept = self.ensure_wallets();
         Self {
             id: self.id,
@@ -157,6 +158,7 @@ impl Limiter {
     /// Returns an error if the quotas are not valid for a per-caller limit.
     pub fn callers(&self, name: &str, quotas: impl IntoIterator<Item = Quota>) -> Result<Callers, CallersError> {
         let mut quotas: Vec<Quota> = quotas.into_iter().collect();
+        // Long quotas whose windows coincide are numbered in this order, which must be the same on all replicas.
         quotas.sort_unstable_by_key(|quota| (quota.unit(), quota.window(), quota.kind()));
         Callers::check(name, &quotas)?;
 

@@ -133,6 +133,7 @@ pub(super) fn read(mut file: impl Read, mut restore: impl FnMut(Record)) -> io::
 
         is_damaged |= !is_padding(rest) && !is_unfinished(rest, block.len());
         contents.damaged_blocks += u64::from(is_damaged);
+        // A reader skips the rest of a damaged block, so new records must start in the next one.
         let kept_bytes = if is_damaged { BLOCK_BYTES } else { block.len() - rest.len() };
         contents.end = offset + kept_bytes as u64;
     }

@@ -54,6 +54,8 @@ impl Journal {
         let folder = std::path::absolute(folder).unwrap_or_else(|_| folder.to_owned());
         let path = folder.join(NAME);
 
+        // The seal records the log's identity after the last write, and the pod's share. The share is valid only if
+        // nothing has changed the log since.
         let seal = Seal::read(&folder);
         let found = fs::metadata(&path).ok();
         let intact = seal.as_ref().zip(found.as_ref()).filter(|(seal, log)| seal.matches(log));
@@ -77,6 +79,7 @@ impl Journal {
         let sealed_at = seal.as_ref().map(|seal| seal.time);
         let last_run = if intact.is_some() { sealed_at } else { sealed_at.max(latest_start) };
 
+        // A log that is shorter than its seal records was truncated, which counts as damage.
         let missing = seal.zip(found).map_or(0, |(seal, log)| seal.log_bytes.saturating_sub(log.len()));
         let has_file = matches!(read, Ok(Some(_)));
         let (file, health) = match read.map(Option::unwrap_or_default) {

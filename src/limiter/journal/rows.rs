@@ -87,6 +87,7 @@ impl Rows for Weak<Mutex<Core>> {
     }
 
     fn count(&self) -> u64 {
+        // Once the limiter is gone, the maximum keeps the file from looking obsolete.
         with_core(self, |core| core.ledger.usage().needed_records() as u64).unwrap_or(u64::MAX)
     }
 

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! file = "QUOTUMUS", version, length of the log, its inode, its ctime in ns, time in ms, length of the share,
-//!        share (usage/codec.rs), the BLAKE3 hash of all that
+//!        share (long_windows/codec.rs), the BLAKE3 hash of all that
 //! ```
 //!
 //! Numbers are little-endian u64. Any bytes after the hash are left over from a longer seal.

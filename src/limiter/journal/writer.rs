@@ -237,8 +237,11 @@ impl Writer {
         }
     }
 
+    /// Runs the appending thread until the log is closed.
     fn keep_appending(&self) {
         loop {
+            // There are two waits. A waiting request, a flush or a shutdown ends both. Other urgent rows end only the
+            // second, so that they cannot cause writes in a tight loop.
             let can_wait = |control: &mut Control| {
                 !self.is_awaited.load(Ordering::Relaxed) && !control.is_closed && control.appended == control.requested
             };
@@ -307,6 +310,7 @@ impl Writer {
         }
     }
 
+    /// Runs the syncing thread until the log is closed. It also rewrites a file that is incomplete or mostly obsolete.
     fn keep_syncing(&self) {
         let is_damaged = self.status().damaged_blocks > 0;
         let mut state = SyncState { synced_at: Instant::now(), is_folder_synced: false, is_damaged, retained: 0 };
@@ -330,6 +334,7 @@ impl Writer {
 
             let has_failed = lock(&self.control).health.has_failed();
             let needs_repair = has_failed || state.is_damaged;
+            // A flush needs every row on disk, so it repairs the file without a backoff. It skips compaction.
             let is_due = if is_flushing {
                 needs_repair
             } else {
@@ -446,6 +451,7 @@ impl Writer {
         let file = next.file.clone();
         self.files().next = Some(Ok(next));
 
+        // A failed append by either thread leaves its error in `next`, and that ends the rewrite.
         let check = |files: &mut Files| files.next.take_if(|next| next.is_err()).transpose().map(drop);
         let mut write = |records: &[Record]| {
             self.sync_during_rewrite(state);
@@ -456,6 +462,7 @@ impl Writer {
         };
         self.rows.write_all(PIECE, &mut write)?;
 
+        // Copy from the old file the rows that only a jump of the clock has expired. They are no longer in memory.
         let wall = self.rows.time();
         let trusted = self.files().time.advance(wall, Instant::now());
         // The old file may be unreadable, and the reason for this rewrite.
@@ -496,6 +503,7 @@ impl Wake for Writer {
             self.start(&mut control);
         }
 
+        // An earlier wake-up is enough, unless a request now waits and must end the thread's minimum pause.
         let was_urgent = std::mem::replace(&mut control.is_urgent, true);
         if !was_urgent || self.is_awaited.load(Ordering::Relaxed) {
             drop(control);

@@ -45,6 +45,7 @@ impl Limiter {
             let limit = record.configured.or(largest)?;
 
             let key = |caller| Key { limit: LimitId::of(name).bits(), caller };
+            // The caller 0 is the key of a deployment's slots, and callers have all other values.
             let keys = if *is_per_caller { key(1)..=key(u64::MAX) } else { key(0)..=key(0) };
             let figures = core.ledger.slots().figures(keys);
 
@@ -142,6 +143,7 @@ impl Core {
             self.slot_limits.entry((false, name.into())).or_default().configured = slots;
         }
 
+        // Limits that this call removes are still listed, so that the protocol stops enforcing them.
         if !self.slot_limits.is_empty() {
             let key = |name| Key { limit: LimitId::of(name).bits(), caller: 0 };
             let limits = limits.map(|(name, slots, mode)| (key(name), limit_of(slots, mode))).collect();

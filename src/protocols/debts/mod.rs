@@ -88,6 +88,7 @@ impl Debt {
         self.until == Timestamp::NEVER
     }
 
+    /// Returns the quota as it is counted: per slice for a sliding window or a bucket, and otherwise per window.
     pub(crate) fn slice(&self) -> Quota {
         self.quota.for_callers().unwrap_or(self.quota)
     }
@@ -115,6 +116,7 @@ impl Account {
         self.own.iter().filter(|debt| now < debt.until).map(Debt::owed).fold(Owed::default(), Owed::plus)
     }
 
+    /// Drops the debts that had begun by the time of the reset, allowing for clock error, and lets slow start resume.
     fn apply(&mut self, reset: Reset) {
         self.own.retain(|debt| debt.since > reset.at.plus(EPSILON));
         self.suspended_until = Timestamp::ZERO;
@@ -136,6 +138,7 @@ impl Account {
         if owed != self.sent || now >= self.repeat_at {
             self.sent = owed;
             self.repeat_at = now.plus(REPEAT);
+            // Only the replica at which a reset was made repeats it.
             if let Some(reset) = self.reset
                 && reset.is_own
             {
@@ -227,6 +230,7 @@ impl Debts {
     /// Forgives the debts at all replicas. A peer's part is shown until that peer reports its end.
     pub(crate) fn reset(&mut self, key: DebtKey, now: Timestamp) {
         let account = self.accounts.entry(key).or_default();
+        // Peers apply a reset only if it is later than the last one, so its time must grow even if clocks differ.
         let at = account.reset.map_or(now, |last| now.max(last.at.plus(Duration::from_millis(1))));
         account.apply(Reset { at, is_own: true });
     }

@@ -109,12 +109,15 @@ impl Waiter {
 #[derive(Clone, Debug)]
 pub(super) struct Round {
     pub(super) id: u64,
+    /// The amount asked of each peer. Zero asks only for the peers' rows and totals.
     pub(super) want: u64,
     /// All reachable peers were asked.
     pub(super) is_full: bool,
+    /// The peers that have yet to reply.
     pub(super) awaited: Vec<PodId>,
     pub(super) totals: Totals,
     pub(super) has_loan: bool,
+    /// Some peer may be able to lend more in a moment, so this round does not prove a shortage.
     pub(super) is_busy: bool,
     pub(super) retry_at: Timestamp,
     pub(super) backoff: Duration,

@@ -48,6 +48,7 @@ impl Pull {
     /// Returns the next request, if there is one. `id` must never have been used.
     pub(super) fn request(&mut self, id: u64, table: &Table, now: Timestamp) -> Option<Message> {
         let range = self.next_range(id, now)?;
+        // The peer compares hashes only for the first page of a range.
         Some(Message::Pull { id, range, hash: if range.after.is_some() { 0 } else { table.hash(range) } })
     }
 
@@ -89,6 +90,7 @@ pub(super) fn reply(table: &Table, id: u64, range: Range, hash: u64) -> Message 
     }
 
     let mut records: Vec<Record> = table.records(range).take(PAGE + 1).collect();
+    // A hash of 0 means that the requester has no rows in the range, so splitting cannot find equal parts.
     let max_depth = if hash == 0 { PARALLEL_DEPTH } else { Range::MAX_DEPTH };
     let next = if records.len() <= PAGE {
         Next::Nothing

@@ -37,6 +37,7 @@ impl LongQuota {
     /// Returns the name of the window that contains `at`. It is stored and sent, so it must never change.
     pub(crate) fn period_at(&self, at: Timestamp) -> Period {
         let window = self.slice.window_at(at);
+        // The low four bits are the unit. The high four keep quotas with coinciding windows in separate accounts.
         let unit = self.slice.unit() as u8 | self.number << 4;
         Period { limit: self.limit.bits(), unit, start: window.start(), end: window.end() }
     }

@@ -64,6 +64,7 @@ impl Rows {
         let charged = known.charged.max(copy.charged);
         let refunded = known.refunded.max(copy.refunded);
 
+        // Proposing lowers `unproposed` without changing the counters, so of two equal copies the lower is newer.
         let newest = [known, copy].into_iter().filter(|row| row.counters() == (charged, refunded));
         let unproposed = newest.map(|row| row.unproposed).min().unwrap_or(0);
         self.set(Row { writer: copy.writer, charged, refunded, unproposed });
@@ -155,6 +156,7 @@ impl Own {
 
     /// Spends `cost` if it is available: first the credit, then this pod's share.
     pub(super) fn spend(&mut self, rows: &mut Rows, place: Place, limit: u64, cost: u64) -> bool {
+        // The second test rejects a cost of zero once the limit is exceeded.
         if cost > self.available(rows, place, limit) || self.left(rows, limit) < 0 {
             return false;
         }
@@ -163,6 +165,7 @@ impl Own {
         self.credit -= cost - from_share;
         if from_share > 0 {
             self.charge(rows, place.writer, from_share);
+            // `available` has just checked all pending usage against the share, including the unchecked part.
             self.unchecked = 0;
             self.limit = self.limit.max(limit);
         }
@@ -230,6 +233,7 @@ impl Own {
 
         // Refunds since the objection may have been of that usage, so they all count against it.
         let included = included.map_or(0, |old| pending.saturating_sub(row.charged.saturating_sub(old.charged)));
+        // Usage that was charged without a check has already happened, so it never causes an objection.
         let exposed = pending.saturating_sub(self.unchecked).saturating_sub(included);
         let left = i128::from(self.limit) - self.counted(rows) - i128::from(included);
         i128::from(exposed) <= place.share_of(left)

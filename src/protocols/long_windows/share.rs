@@ -37,6 +37,7 @@ impl Share {
         Self { among, parts: 1, owners: [me].into(), epoch }
     }
 
+    /// Returns this share's place in an account. Without an owner it ranks last, and so never gets a remainder.
     pub(super) fn place(&self, key: &AccountKey, writer: Writer) -> Place {
         let members = self.among.len() as u64;
         let first = self.owners.iter().map(|id| key.position_of(*id)).min();
@@ -48,10 +49,13 @@ impl Share {
     pub(super) fn restrict(&mut self, equal: &Self) -> bool {
         self.epoch = equal.epoch;
         let is_own = equal.owners.is_subset(&self.owners);
+        // One part of a division among these pods, or among more, is already small enough.
         if is_own && self.parts == 1 && equal.among.is_subset(&self.among) {
             return false;
         }
 
+        // The result must also be within the old share. Counting more pods never raises a share, but a rank among
+        // other pods could bring a remainder that the old share did not have.
         let keeps_rank = is_own && self.among.is_subset(&equal.among);
         self.parts = 1;
         self.owners = if keeps_rank { equal.owners.clone() } else { BTreeSet::new() };
@@ -63,11 +67,13 @@ impl Share {
 
     /// Returns a share that is at most the sum of both.
     pub(super) fn plus(self, other: Self) -> Self {
+        // Use the division among more pods, because its parts are the smaller ones.
         let (mut sum, other) = if self.among.len() >= other.among.len() { (self, other) } else { (other, self) };
         if sum.among == other.among {
             sum.owners.extend(other.owners);
         }
         sum.parts = (sum.parts + other.parts).min(sum.among.len() as u64);
+        // An epoch of 0 marks a share that cannot be passed on.
         sum.epoch = if sum.epoch == other.epoch { sum.epoch } else { 0 };
         sum
     }

@@ -45,6 +45,7 @@ impl Stream {
     /// Drops the entries up to `acked`, which all peers have. While a peer is unreachable, it also drops the entries
     /// that a later one repeats, unless `is_proposal` needs them.
     pub(super) fn trim(&mut self, acked: u64, is_proposal: impl Fn(u64) -> bool) {
+        // A new peer's cursor starts at `copied`, so the entries after that are kept.
         self.entries = self.entries.split_off(&(acked.min(self.copied) + 1));
         self.compacted_len = self.compacted_len.min(self.entries.len());
 
@@ -110,6 +111,7 @@ impl Cursor {
         overdue
     }
 
+    /// Records the acknowledgement of one message. `acked` advances only once all earlier ones are acknowledged too.
     pub(super) fn acknowledge(&mut self, span: Span) {
         for (sent_span, sent_at) in &mut self.in_flight {
             if *sent_span == span {

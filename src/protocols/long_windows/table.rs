@@ -74,6 +74,7 @@ impl Table {
         is_urgent: bool,
         change: impl FnOnce(&mut Rows) -> R,
     ) -> R {
+        // A missing account is created only if `change` writes something to it.
         let mut new = Rows::default();
         let rows = self.accounts.get_mut(&key).unwrap_or(&mut new);
         let before = record(key, &rows.get(writer));

@@ -119,6 +119,7 @@ impl CallerMailbox {
     /// has ended.
     pub(crate) fn drop_seats(&mut self, now: Timestamp) {
         let windows = &self.windows;
+        // `seat.end` is exclusive, so the last window with a share is the one that contains the millisecond before.
         let lasts = |seat: &Arc<Seat>| {
             let last = Timestamp::from_unix_ms(seat.end.unix_ms().saturating_sub(1));
             windows.iter().chain([&WindowLength::MINUTE]).any(|window| now < window.window_at(last).end().plus(EPSILON))

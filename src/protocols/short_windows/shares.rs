@@ -65,6 +65,7 @@ impl Shares {
 
         let AccountKey { start, caller } = name;
         let limit = Shared { caller, start, amount: account.limit };
+        // For a caller on its list, the leaving replica has already allocated its share and transferred the rest.
         let received = self.received.iter().filter(|left| left.start == start && !account.is_handed_over(left.from));
         let inherited: u64 = received.map(|left| fleet.share_of(left.from, left.seats, limit)).sum();
         fleet.share(limit) + inherited

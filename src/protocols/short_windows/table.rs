@@ -58,6 +58,7 @@ impl AccountTable {
     /// Creates an account, unless its window has reached the maximum number of callers. Capacity is reserved for the
     /// callers of the previous window, which starts at `before`, so that a flood of new callers cannot displace them.
     pub(super) fn open(&mut self, name: AccountKey, before: Timestamp, max_callers: usize) {
+        // `kept` is the number of callers in the previous window. `was_contended` is `None` if this one was not there.
         let (kept, was_contended) = if self.expired.start == before && !self.expired.all.is_empty() {
             let ExpiredWindow { all, contended, .. } = &self.expired;
             let was_present = all.binary_search(&name.caller).is_ok();

@@ -82,6 +82,7 @@ impl Message {
         let mut out = [self.received.to_le_bytes(), self.first.to_le_bytes()].concat();
         for change in &self.changes {
             let start = out.len();
+            // This byte is a placeholder for the change's length.
             out.push(0);
             change.encode(&mut out);
             out[start] = (out.len() - start - 1) as u8;

@@ -94,6 +94,7 @@ pub(super) struct Peer {
     pub(super) seen: Ticket,
     /// The peer's latest ticket that we have seen.
     pub(super) latest: Ticket,
+    /// The peer's latest digest of itself and its live peers.
     pub(super) digest: u64,
 }
 
@@ -110,6 +111,7 @@ impl Peer {
         }
     }
 
+    /// Returns whether this replica has all of the peer's snapshot, and the peer has seen this replica's.
     const fn is_synced(&self) -> bool {
         self.is_complete && self.seen >= self.snapshot
     }
@@ -193,6 +195,8 @@ impl Peers {
             }
         }
 
+        // A small limit gives each replica a share of zero. So in a long outage, a caller that holds no slot on a live
+        // peer is left one. The caller 0 is a deployment.
         if self.fails_over && key.caller != 0 && taken.held == taken.silent && !self.has_unreachable() {
             taken.held = taken.held.min(limit.saturating_sub(1).into());
             taken.silent = taken.held;

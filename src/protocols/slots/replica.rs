@@ -145,8 +145,10 @@ impl Semaphores {
         self.semaphores.entry(key).or_default().limit = limit.slots;
         self.serve(key);
 
+        // `serve` deletes a semaphore that is unused, so it may have to be created again.
         let semaphore = self.semaphores.entry(key).or_default();
         semaphore.limit = limit.slots;
+        // A held slot that is not running is a spare, which needs no ticket.
         if semaphore.own.running < semaphore.own.held || !limit.is_enforced {
             semaphore.own.running = semaphore.own.running.saturating_add(1);
             semaphore.own.held = semaphore.own.held.max(semaphore.own.running);
@@ -156,6 +158,7 @@ impl Semaphores {
         if semaphore.waiting >= MAX_WAITING {
             return Outcome::Decided(Err(Rejection::QueueFull));
         }
+        // A ticket would need the peers' replies. Ask for a spare instead, so that a retry can succeed.
         if wait.is_none() && (!self.is_ready || self.peers.live().next().is_some()) {
             semaphore.extra_spare_until = now.plus(EXTRA_SPARE_FOR);
             let rejection = self.rejection(key);
@@ -169,6 +172,7 @@ impl Semaphores {
             self.take_ticket(id, 1, false);
             self.serve(key);
         }
+        // Without live peers, a ticket that fits has already started, and then this does nothing.
         if wait.is_none() {
             self.decide(id, Err(self.shortage(key)));
         }
@@ -261,6 +265,8 @@ impl Semaphores {
         self.decisions.remove(index).map(|(_, decision)| decision)
     }
 
+    /// Registers a request and its timer. It is *expired* once it may no longer queue, which is at once for a `wait` of
+    /// zero. It then still waits for the peers' replies until its deadline.
     fn add_request(&mut self, key: Key, wait: Duration) -> RequestId {
         let deadline = self.now.plus(wait.max(REPLY_WAIT));
         let is_expired = wait.is_zero();
@@ -294,6 +300,7 @@ impl Semaphores {
         self.broadcast(Change::Wait { key, ticket, entry }, true);
     }
 
+    /// Takes a ticket for `count` spares, unless this replica already waits for this key, or is starting or leaving.
     pub(super) fn request_spares(&mut self, key: Key, count: u32) {
         let is_idle = self
             .semaphores
@@ -329,6 +336,7 @@ impl Semaphores {
 
     /// Returns why a request that was not started is rejected.
     fn rejection(&self, key: Key) -> Rejection {
+        // Only requests count towards a full limit. Spares and the slots that are left to silent peers do not.
         let is_full = self.semaphores.get(&key).is_some_and(|semaphore| {
             let Taken { held, spares, silent, .. } = self.peers.taken(key, semaphore.limit);
             let running = held - spares - silent;
@@ -360,6 +368,7 @@ impl Semaphores {
     /// for spares.
     fn remove_request(&mut self, id: RequestId, starts: bool) -> Option<(Key, bool)> {
         let Request { key, ticket, due, .. } = self.requests.remove(&id)?;
+        // A request has no ticket until the replica is ready. No ticket is 0, so that value matches nothing below.
         let ticket = ticket.unwrap_or(0);
         let semaphore = self.semaphores.get_mut(&key)?;
 
@@ -410,6 +419,7 @@ impl Semaphores {
         }
 
         let Some(semaphore) = self.semaphores.get(&key) else { return };
+        // A change that no peer waits for is published at the next tick. Only a release can start a peer's ticket.
         if semaphore.own != semaphore.published && semaphore.is_awaited() {
             let is_urgent = semaphore.own.held < semaphore.published.held;
             self.publish(key, 0, is_urgent);
@@ -431,6 +441,7 @@ impl Semaphores {
             semaphore.own.held = semaphore.own.held.min(wanted).min(allowed).max(running);
         }
 
+        // A ticket for spares would delay the newer tickets behind it, so it is withdrawn if slots are short.
         let in_the_way =
             semaphore.spare_ticket.filter(|ticket| is_short && !semaphore.is_newest(*ticket, self.peers.me));
         if let Some(id) = in_the_way.and_then(|ticket| self.tickets.get(&ticket)) {
@@ -457,6 +468,7 @@ impl Semaphores {
         let mut last_fitting = 0_u64;
         for (ticket, _) in semaphore.fitting(taken.held).filter(|(_, id)| *id == me) {
             let left = semaphore.entry(ticket, me).and_then(|entry| room.checked_sub(entry.count));
+            // In the minority, a ticket beyond this replica's share gains nothing by waiting, so it counts as unfit.
             if left.is_none() && self.peers.is_outvoted() {
                 break;
             }
@@ -470,6 +482,7 @@ impl Semaphores {
             }
         }
 
+        // A rejection is not certain while peers may release spares, withdraw tickets for spares, or return soon.
         // Reject one at a time, because the removal of a ticket for spares can make room for the next one.
         let may_return = taken.doubtful > 0 && semaphore.free(taken.held - taken.doubtful).is_some();
         let is_certain = taken.spares == 0 && !semaphore.has_spare_tickets_of_peers() && !may_return;

@@ -58,6 +58,7 @@ impl Semaphores {
             has_changed |= self.update_peer(member.id, member.has_share, member.is_reachable, view.interval);
         }
 
+        // A peer that has left the view may still run requests, so it is kept for as long as its slots count.
         for id in missing {
             has_changed |= self.update_peer(id, false, false, view.interval);
             if self.peers.all.get(&id).is_some_and(|peer| !peer.state.is_remembered()) {
@@ -88,8 +89,10 @@ impl Semaphores {
         let latest_before = peer.latest;
 
         let mut keys = BTreeSet::new();
+        // Until a peer's snapshot is complete, it counts as having seen no ticket, which blocks every semaphore.
         let mut affects_all = !peer.is_complete && !changes.is_empty();
         for change in changes {
+            // A rise in held slots shows that the peer's ticket has started, ahead of any older ones that wait here.
             if let Change::Update { key, ticket, holding } = change
                 && self.reported_held(from, *key) < holding.held
             {
@@ -99,6 +102,7 @@ impl Semaphores {
             match change {
                 Change::Wait { key, ticket, .. } => {
                     keys.insert(*key);
+                    // The peer's ticket is queued ahead of all later ones.
                     self.recheck(*key, *ticket..=Ticket::MAX);
                 }
                 Change::Update { key, .. } => _ = keys.insert(*key),
@@ -140,6 +144,7 @@ impl Semaphores {
         self.publish_changed();
         self.refill_spares();
 
+        // A peer that has lost its place in the stream acknowledges nothing. A snapshot lets it start again.
         let stuck = self.peers.all.iter().filter(|(_, peer)| peer.stream.stuck_for(self.now) >= REMEMBERED_FOR);
         for id in stuck.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.send_snapshot(id);
@@ -243,6 +248,8 @@ impl Semaphores {
         has_changed
     }
 
+    /// Changes a peer's state, and discards the changes that it has not acknowledged. Its tickets enter or leave the
+    /// queues accordingly, and a peer that becomes live is sent a snapshot.
     pub(super) fn set_state(&mut self, id: Id, state: State) {
         let Some(peer) = self.peers.all.get_mut(&id).filter(|peer| peer.state != state) else { return };
         let was_remembered = peer.state.is_remembered();
@@ -316,6 +323,7 @@ impl Semaphores {
                 }
                 peer.holdings.clear();
                 peer.is_complete = false;
+                // A further snapshot shows that the peer may have been in a majority without this replica.
                 if peer.has_reset {
                     self.peers.returned_until = self.now.plus(REMEMBERED_FOR);
                 }
@@ -354,6 +362,7 @@ impl Semaphores {
             Change::Unknown => {}
         }
 
+        // This replica's next ticket must be later than every ticket that it has seen, as with a Lamport clock.
         self.latest = self.latest.max(peer.latest);
     }
 
@@ -373,6 +382,8 @@ impl Semaphores {
         self.broadcast(Change::Synced(recheck), true);
     }
 
+    /// Makes a new replica ready once it knows its peers' slots, or has waited long enough for them. The requests that
+    /// have waited until then get their tickets.
     fn check_readiness(&mut self) {
         if self.is_ready {
             return;

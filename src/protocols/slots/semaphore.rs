@@ -78,6 +78,7 @@ impl Semaphore {
 
     /// Returns whether a peer has a ticket.
     pub(super) fn is_awaited(&self) -> bool {
+        // The right side counts this replica's own tickets.
         self.queue.len() > self.waiting as usize + usize::from(self.spare_ticket.is_some())
     }
 

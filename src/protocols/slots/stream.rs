@@ -75,10 +75,12 @@ impl Stream {
         }
 
         self.owes_ack |= !message.changes.is_empty();
+        // A snapshot replaces all earlier changes, so it may skip those that never arrived.
         if message.changes.first() == Some(&Change::Reset) {
             self.received = self.received.max(message.first);
         }
 
+        // Skip the changes that have already arrived. After a gap, drop the whole message: the peer sends it again.
         let known = self.received.checked_sub(message.first).and_then(|known| usize::try_from(known).ok());
         let new = known.and_then(|known| message.changes.get(known..)).unwrap_or_default();
         self.received = self.received.saturating_add(new.len() as u64);
@@ -106,6 +108,7 @@ impl Stream {
 
         let from = self.sent;
         let to = self.due.min(WINDOW).min(self.sent + Message::MAX_CHANGES);
+        // The timer follows the oldest unacknowledged change. A resend keeps `first`, which `stuck_for` measures from.
         if from == 0 && to > 0 {
             let first = self.sent_at.map_or(now, |sent_at| sent_at.first);
             self.sent_at = Some(SendTimes { last: now, first });

@@ -167,6 +167,7 @@ impl Members {
     /// Returns whether the members cannot agree, because a pod that may have a share is unreachable.
     pub(super) fn is_stalled(&self) -> bool {
         let is_missing = |peer: &Peer| match peer.state {
+            // A dead member's successor may run with its share at an address that has never replied.
             State::Dead => self.view.has_unknown_pods,
             _ => peer.is_staying() && !peer.is_reachable,
         };
@@ -235,6 +236,7 @@ impl Members {
             let is_listed = view.peers.binary_search_by_key(id, |seen| seen.id).is_ok();
             if !is_listed && peer.is_member() {
                 peer.state = State::Dead;
+                // Loans in reply to earlier requests are no longer credited, because their rows may be lost.
                 peer.is_reachable = false;
                 peer.loans.first_ask = next_id;
             }
@@ -305,6 +307,8 @@ impl Members {
         }
 
         self.update_digest();
+        // A dead member's last rows may be on any other member, so all must have been pulled from. It also stays while
+        // an address has never replied, because its successor may run there.
         if !self.view.has_unknown_pods && self.others().all(|peer| peer.state == State::Dead || self.is_pulled(peer)) {
             rows.extend(self.others().filter(|peer| peer.state == State::Dead).flat_map(|peer| &peer.unproposed));
             self.peers.retain(|_, peer| peer.state != State::Dead);
@@ -312,7 +316,8 @@ impl Members {
         rows
     }
 
-    /// Returns whether another pod has the better claim to this pod's writer id.
+    /// Returns whether another pod has the better claim to this pod's writer id. A pod with a share wins, and
+    /// otherwise the lower pod id.
     pub(super) fn has_lost_writer(&self) -> bool {
         self.peers.iter().filter(|(_, peer)| peer.state == State::Staying).any(|(id, peer)| {
             let same = peer.status.filter(|status| status.writer == self.own.writer);
@@ -338,6 +343,8 @@ impl Members {
             self.review_offer();
         }
 
+        // After a restart, a pod with a share may be unknown here. A pod without a share suspects that if its log has
+        // one, or if a peer suspects it. The suspicion lasts until all members are known.
         let has_seen_lack = self.peers.values().any(|peer| peer.succession().lacks_members);
         let may_lack = self.succession().lacks_members || (self.share.is_none() && (claim.is_some() || has_seen_lack));
         self.update_succession(Succession { lacks_members: may_lack && !self.knows_all(), ..self.succession() });
@@ -352,6 +359,8 @@ impl Members {
             return false;
         }
 
+        // The members agree for the first time in this view. The new division includes the shares of departed pods,
+        // so inheriting one from now on would count it twice.
         self.agreed_version = self.view_version;
         self.decline_shares();
         let equal = self.equal_share();
@@ -379,6 +388,8 @@ impl Members {
         self.update_succession(Succession { epoch, ..self.succession() });
         self.update(Status { is_settled: fits && self.agreed_version == self.view_version, ..self.own });
 
+        // A pull counts only if it started after the peer had confirmed the same members. By then the peer accepts no
+        // more rows from a dead one.
         let view = self.view_version;
         let digest = self.own.digest;
         let needs_rows = self.lacks_rows() || !self.own.is_active;
@@ -406,6 +417,7 @@ impl Members {
         due
     }
 
+    /// Returns whether all other members are staying and reachable, count the same members, and block no proposals.
     fn all_agree(&self) -> bool {
         let counts_same = |peer: &Peer| peer.status.is_some_and(|status| !status.is_blocking);
         let agrees = |peer: &Peer| peer.stays() && peer.agrees(self.view_version, self.own.digest) && counts_same(peer);
@@ -431,6 +443,8 @@ impl Members {
             || self.others().any(|peer| proves(peer) && peer.agrees(self.view_version, self.own.digest))
     }
 
+    /// Returns whether this pod may take an equal part. All others must have shrunk to theirs, and a pod without a
+    /// share must first have all their rows.
     fn may_take_share(&self) -> bool {
         let is_settled = |peer: &Peer| peer.status.is_some_and(|status| status.is_settled);
         let is_informed = || self.own.is_active || (self.knows_all() && self.others().all(|peer| self.is_pulled(peer)));
@@ -439,6 +453,7 @@ impl Members {
 
     fn equal_share(&self) -> Share {
         let members = self.peers.iter().filter(|(_, peer)| peer.is_member()).map(|(id, _)| *id).chain([self.me]);
+        // A release without `succession` divides a departed pod's share unasked. The epoch 0 forbids passing it on.
         let can_pass_on = self.others().all(|peer| peer.status.is_some_and(|status| status.succession.is_some()));
         Share::equal(self.me, members.collect(), if can_pass_on { self.own.digest } else { 0 })
     }
@@ -455,6 +470,7 @@ impl Members {
         writers.difference(&taken).nth(choosing.count()).copied().unwrap_or(self.fresh_writer)
     }
 
+    /// Recomputes the hash of the running members. A change starts a new view, on which the members must agree again.
     fn update_digest(&mut self) {
         let running = self.peers.iter().filter(|(_, peer)| matches!(peer.state, State::Staying | State::Leaving));
         let digest = running.fold(fold(self.me), |sum, (id, _)| sum.wrapping_add(fold(*id)));
@@ -480,6 +496,7 @@ impl Members {
         has_changed
     }
 
+    /// Gives this pod's status a new version, and makes it due for all reachable peers.
     fn announce(&mut self) {
         self.own.version += 1;
         for peer in self.peers.values_mut() {

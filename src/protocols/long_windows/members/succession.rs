@@ -8,6 +8,7 @@ use crate::protocols::long_windows::share::Share;
 impl Members {
     /// Returns whether this pod is leaving, and a peer may still take its share.
     pub(in crate::protocols::long_windows) fn is_handing_over(&self) -> bool {
+        // `successor` is 0 while the share is offered to no peer, and then any candidate may still get it.
         let is_awaited = |(id, peer): (&PodId, &Peer)| match self.succession().successor {
             0 => peer.is_candidate && peer.stays(),
             successor => successor == fold(*id) && peer.is_reachable,
@@ -75,11 +76,14 @@ impl Members {
 
         let Some(epoch) = self.share.as_ref().map(|share| share.epoch) else { return };
         let mut successor = self.succession().successor;
+        // The share is no longer this pod's to offer if it cannot be passed on (epoch 0), if this pod was declared
+        // dead, if a peer has taken it, or if a peer has a share from another division.
         let mut is_lost = epoch == 0 || self.view.is_declared_dead;
         for (id, peer) in &mut self.peers {
             let theirs = peer.succession();
             is_lost |= theirs.has_your_share || (peer.is_reachable && peer.is_active() && theirs.epoch != epoch);
             peer.is_candidate &= peer.status.is_none() || theirs.would_inherit;
+            // A refusal is final, so the share can be offered to another peer without being taken twice.
             if successor == fold(*id) && peer.status.is_some() && !theirs.would_inherit {
                 successor = 0;
             }

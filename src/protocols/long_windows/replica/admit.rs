@@ -58,6 +58,8 @@ impl LongWindowState {
             return Outcome::Admitted;
         }
 
+        // A shortage in the known rows is not final, because peers may have credit or unreported refunds. It is final
+        // if they have all just replied (the survey), or if there are none.
         let fits = i128::from(cost) <= self.left(&key, limit);
         let is_surveyed = self.open.get(&key).is_some_and(|open| open.survey.get(self.now).is_some());
         if !fits && (is_surveyed || self.members.peers.is_empty() || cost > limit) {
@@ -68,6 +70,7 @@ impl LongWindowState {
         let purpose = if may_wait { Purpose::Reserve(ticket) } else { Purpose::Prefetch };
         let until = self.now.plus(self.max_wait());
         let waiters = &mut self.open.entry(key).or_default().waiters;
+        // Keep only the latest prefetch, so that retries of a rejected request do not add up to a larger loan.
         waiters.retain(|waiter| may_wait || waiter.purpose != Purpose::Prefetch);
         waiters.push(Waiter { purpose, limit, cost, until });
         self.service(key);
@@ -111,7 +114,7 @@ impl LongWindowState {
         self.service(key);
     }
 
-    /// Refunds the unused part of a reservation.
+    /// Refunds the unused part of a reservation. In a partition, some or all of it becomes this pod's credit instead.
     pub(super) fn refund_unused(&mut self, key: AccountKey, limit: u64, unused: u64) {
         // In a partition, a refund that raised everybody's share would be partly lost to the other side.
         let keeps = !self.members.is_healthy && !self.members.view.is_retired;
@@ -158,7 +161,7 @@ impl LongWindowState {
         self.unplaced
     }
 
-    /// Records that a request with this reservation has started, or has ended.
+    /// Records that a request with this reservation has started, or has ended. Peers get the sum with the next update.
     pub(crate) fn track(&mut self, key: AccountKey, reserved: u64, has_started: bool) {
         let in_flight = &mut self.open.entry(key).or_default().in_flight;
         *in_flight = if has_started { in_flight.saturating_add(reserved) } else { in_flight.saturating_sub(reserved) };
@@ -174,6 +177,7 @@ impl LongWindowState {
         let (left, available) = self.read(key, |rows, own| (own.left(rows, limit), own.available(rows, place, limit)));
         let members = place.rank.map_or(1 + self.members.others().count() as u64, |(members, _)| members);
 
+        // A silent member's unproposed usage has come out of its own share, so only the rest of that is out of reach.
         let unreachable = self.read(key, |rows, own| {
             let share = own.divided(rows, limit) / members;
             let silent = self.members.others().filter(|peer| !peer.is_reachable);
@@ -213,6 +217,7 @@ impl LongWindowState {
             (fits, own.credit)
         });
 
+        // Credit is already charged to some row, so spending only credit writes and reports nothing.
         if fits && cost > credit {
             let pending = self.write(key, |rows, own, writer| {
                 own.spend(rows, place, limit, cost);
@@ -258,6 +263,7 @@ impl LongWindowState {
         }
     }
 
+    /// Returns whether the account exists or may be created. A pod without peers first deletes some expired accounts.
     fn has_room(&mut self, key: &AccountKey) -> bool {
         if self.table.get(key).is_some() {
             return true;

@@ -44,6 +44,7 @@ impl LongWindowState {
         staying.max_by_key(|(id, peer)| (peer.is_active(), peer.cursor.acked, mix(me ^ fold(**id)))).map(|(id, _)| *id)
     }
 
+    /// Decides the waiting requests, oldest first. Only a missing copy rejects one. A slow log merely delays it.
     pub(super) fn release_barriers(&mut self) {
         while let Some(barrier) = self.barriers.front().copied() {
             let is_copied = self.is_copied(&barrier);

@@ -79,6 +79,7 @@ impl LongWindowState {
         match waiter.purpose {
             Purpose::Reserve(ticket) if self.spend(key, limit, cost) => self.decisions.push_back((ticket, Ok(()))),
             Purpose::Prefetch if self.spend(key, limit, cost) => {
+                // No request uses the amount yet, so it becomes credit that is kept for the retry.
                 let open = self.open.entry(key).or_default();
                 open.own.credit += cost;
                 open.kept.set(cost, self.now);
@@ -91,6 +92,7 @@ impl LongWindowState {
         true
     }
 
+    /// Ends a waiter's wait. A request is rejected, but a refund is still applied as far as possible.
     fn give_up(&mut self, key: AccountKey, waiter: Waiter, rejection: Rejection) {
         match waiter.purpose {
             Purpose::Reserve(ticket) => self.decisions.push_back((ticket, Err(rejection))),
@@ -110,6 +112,7 @@ impl LongWindowState {
             self.open.entry(key).or_default().survey.set(round.totals, self.now);
         }
 
+        // No peer could lend, and the other shares are out of reach, so even a request that fits would wait in vain.
         let is_dry = round.want > 0 && !round.has_loan && self.is_held_back();
         waiters.retain(|waiter| {
             let fits = !waiter.is_refund() && i128::from(waiter.cost) <= self.left(&key, waiter.limit);
@@ -167,6 +170,7 @@ impl LongWindowState {
             open.survey = Temporary::default();
         }
 
+        // The delay doubles only if a round has timed out without a loan. A loan resets it.
         let backoff = match before {
             Some(before) if !before.has_loan && self.now >= before.retry_at => before.backoff * 2,
             Some(before) if !before.has_loan => before.backoff,
@@ -211,6 +215,7 @@ impl LongWindowState {
             peer.loans.lent.insert(number, Lent { ask, key, amount });
         }
 
+        // A new proposal would shrink the other shares, and the borrower could not collect all that is left.
         if want > 0
             && let Some(open) = self.open.get_mut(&key)
         {
@@ -229,6 +234,7 @@ impl LongWindowState {
         }
     }
 
+    /// Replies to the request `ask` with this pod's row, and with the loan `number` if that is outstanding.
     fn send_reply(&mut self, to: PodId, number: u64, ask: u64, key: AccountKey) {
         let loan = self.members.peers.get(&to).and_then(|peer| peer.loans.message(number));
         let open = self.open.get(&key);
@@ -245,6 +251,7 @@ impl LongWindowState {
         self.outbox.push_back((to, Message::Reply(Reply { ask, key, row, loan, credit, in_flight, is_busy })));
     }
 
+    /// Merges a peer's row, and credits and acknowledges its loan, even if the round that asked for it is over.
     pub(super) fn receive_reply(&mut self, from: PodId, reply: Reply) {
         let Reply { ask, key, row, loan, .. } = reply;
         self.merge_from_writer(from, key, row, loan.is_some());
@@ -276,6 +283,7 @@ impl LongWindowState {
             return None;
         }
 
+        // A peer credits a loan only if it names one of the peer's requests. An unsolicited one names the latest pull.
         let has_pulled = |id: &PodId| self.members.peers.get(id).is_some_and(|peer| peer.loans.latest_pull > 0);
         self.backup().filter(has_pulled)
     }

@@ -101,12 +101,14 @@ impl LongWindowState {
     /// Applies the roster's view of the fleet.
     pub(crate) fn set_view(&mut self, view: View, now: Timestamp) {
         self.advance(now);
+        // A different round-trip time alone does not count as a change.
         let has_changed = View { round_trip: view.round_trip, ..self.members.view.clone() } != view;
 
         if view.is_retired && !self.members.view.is_retired {
             // Return the credit that is kept for a retry.
             self.parked.extend(self.open.iter().filter(|(_, open)| open.own.credit > 0).map(|(key, _)| *key));
         }
+        // No peer needs the changes so far. A pod that joins later pulls the rows.
         if view.peers.is_empty() {
             self.stream.copied = self.stream.end;
             self.changed.clear();
@@ -131,6 +133,7 @@ impl LongWindowState {
         let has_share = |members: &Members| members.peers.get(&from).is_some_and(Peer::is_active);
         let had_share = has_share(&self.members);
         if self.members.receive(from, status) {
+            // The peer has changed its writer id, so its share no longer covers the rows under the old one.
             let rows = self.members.peers.get_mut(&from).map(|peer| std::mem::take(&mut peer.unproposed));
             self.count_fully(rows.into_iter().flatten());
         }
@@ -192,6 +195,7 @@ impl LongWindowState {
         }
         self.review_share();
 
+        // Acceptances under the previous view do not count, so the open proposals are made again later.
         if version != self.members.view_version() {
             for key in std::mem::take(&mut self.proposals).into_values() {
                 self.withdraw(key);
@@ -227,6 +231,8 @@ impl LongWindowState {
 
         let was_healthy = self.members.is_healthy;
         if self.members.review(self.claim.as_ref().map(|claim| &claim.share)) {
+            // The share may have shrunk. Usage that was checked against the old one must be confirmed before this pod
+            // reports that it is settled.
             let writer = self.members.writer();
             let has_pending = |key: &&AccountKey| self.read(key, |rows, own| own.pending(rows, writer) > 0);
             self.unsettled = self.open.keys().filter(has_pending).copied().collect();
@@ -239,6 +245,8 @@ impl LongWindowState {
             }
         }
 
+        // Once the members agree, they divide everything anew, so the share in the log can no longer be resumed.
+        // A standalone pod has no `node`, and keeps that share until it joins a fleet.
         if self.members.is_healthy && self.node.is_some() {
             self.claim = None;
         }
@@ -246,6 +254,7 @@ impl LongWindowState {
             self.levels.clear();
         }
 
+        // In the fleet's account, `charged` marks a writer id that must never be reused.
         let flags = self.table.get(&FLEET).into_iter().flat_map(Rows::iter);
         let reusable = flags.filter(|row| row.charged == 0).map(|row| row.writer);
         self.members.advance(self.unsettled.is_empty(), self.claim.as_ref().map(|claim| &claim.share), reusable);
@@ -267,6 +276,7 @@ impl LongWindowState {
         }
     }
 
+    /// Counts these rows' unproposed usage against everybody's share, because their writers' shares no longer cover it.
     fn count_fully(&mut self, rows: impl IntoIterator<Item = (AccountKey, Writer)>) {
         for (key, writer) in rows {
             self.freeze_confirmed(key);

@@ -36,6 +36,8 @@ impl LongWindowState {
 
     /// Starts and completes the transfers that are due.
     pub(super) fn review_transfers(&mut self) {
+        // Balances are fetched from each leaving peer that offers its share. To resume the share in the log, they are
+        // fetched from a witness: a peer whose own share shows that there has been no new division.
         let offers = self.members.peers.iter().filter(|(_, peer)| peer.state == State::Draining);
         let mut sources: Vec<PodId> =
             offers.filter(|(_, peer)| self.members.is_offered_by(peer)).map(|(id, _)| *id).collect();
@@ -47,6 +49,7 @@ impl LongWindowState {
                 None => {}
             }
         }
+        // If the members can agree, they divide the accounts anew, and no share needs to be passed on.
         if !self.members.is_stalled() {
             sources.clear();
         }
@@ -84,6 +87,7 @@ impl LongWindowState {
         };
         let mut balances: Vec<Balance> = keys.take(PAGE + 1).map(balance).collect();
 
+        // Only the whole range is split, so that its parts can be fetched in parallel. Each part is then paged.
         let next = if balances.len() <= PAGE {
             Next::Nothing
         } else if range.depth == 0 {
@@ -152,10 +156,13 @@ impl LongWindowState {
 
         let is_running = members.peers.get(&claim.holder).is_some_and(|peer| peer.state != State::Dead);
         let is_passed_on = self.table.row(&FLEET, mix(!fold(claim.holder))).charged != 0;
+        // A peer with another epoch has agreed on a different division. The epoch 0 contradicts nothing.
         let allows = |peer: &Peer| members.is_pulled(peer) && [0, claim.share.epoch].contains(&peer.succession().epoch);
         !is_running && !is_passed_on && members.others().filter(|peer| peer.is_reachable).all(allows)
     }
 
+    /// Takes the share of a peer that has left. A peer that stays is a witness instead: the share in the log is resumed
+    /// if both have the same epoch, and is otherwise given up.
     fn complete_transfer(&mut self, from: PodId) {
         let Some(Transfer { share: Some(share), balances, .. }) = self.transfers.remove(&from) else { return };
         if !self.members.peers.get(&from).is_some_and(Peer::is_staying) {

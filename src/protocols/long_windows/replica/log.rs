@@ -29,6 +29,7 @@ impl LongWindowState {
     /// since, and died with rows that only its own log has.
     pub(crate) fn restore(&mut self, record: Record, now: Timestamp) {
         self.advance(now);
+        // A record whose window ends at time zero is a level, and has the real end in `refunded`.
         if record.key.period.end != Timestamp::ZERO {
             self.merge_record(if record.key == FLEET { Record { refunded: 0, ..record } } else { record });
         } else if self.claim.as_ref().is_some_and(|claim| claim.writer == record.writer) {
@@ -101,11 +102,13 @@ impl LongWindowState {
         let writer = self.members.writer();
         let own =
             self.members.resumable_share().map(|share| StoredShare { holder, node, writer, share: share.clone() });
+        // A peer that outlives this pod may divide up its share, so a restarted process must not resume it.
         let stored = if self.members.is_survived() { None } else { own.as_ref().or(self.claim.as_ref()) };
         let encoded = stored.map(StoredShare::encode).unwrap_or_default();
 
         if encoded != self.stored_share {
             self.stored_share = encoded;
+            // The share is stored only with a batch of rows. Marking this row as changed ensures that there is one.
             journal.add((FLEET, NO_WRITER), true);
             journal.hurry();
         }

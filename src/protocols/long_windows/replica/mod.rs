@@ -326,6 +326,7 @@ impl LongWindowState {
     /// Merges a copy of a row. `is_urgent` says whether a request of this pod depends on it.
     fn merge(&mut self, key: AccountKey, row: Row, is_urgent: bool) {
         if self.is_expired(&key) {
+            // Dropping the row counts as a deletion: the window must stay expired even if the clock steps back.
             self.swept_at = self.swept_at.max(key.period.expires());
             return;
         }

@@ -10,6 +10,7 @@ use crate::protocols::long_windows::open::Open;
 use crate::protocols::long_windows::rule::Row;
 
 impl LongWindowState {
+    /// Has this pod's changes sent to these peers by the next `poll_transmit`, instead of at the next tick.
     pub(super) fn hurry(&mut self, urgency: Urgency) {
         if !self.members.peers.is_empty() {
             self.urgency = self.urgency.max(urgency);
@@ -26,6 +27,7 @@ impl LongWindowState {
         let writer = self.members.writer();
         for key in std::mem::take(&mut self.changed) {
             let position = self.stream.push(key);
+            // During a pause, usage that is already proposed is proposed again, but none is added to it.
             let raises = self.may_propose_more(&key);
             let is_needed =
                 self.read(&key, |rows, own| own.has_proposed() || (raises && own.pending(rows, writer) > 0));
@@ -104,6 +106,7 @@ impl LongWindowState {
         self.outbox.push_back((to, Message::Updates { span, updates }));
     }
 
+    /// Merges a peer's rows and acknowledges them, with this pod's row for each proposal that it objects to.
     pub(super) fn receive_updates(&mut self, from: PodId, span: Span, updates: Vec<Update>) {
         let mut objections = Vec::new();
         let may_accept = self.members.accepts_proposals_of(from);
@@ -128,6 +131,7 @@ impl LongWindowState {
                 journal.hurry();
             }
         } else if has_proposals {
+            // The proposals were refused because of the members, so the sender may lack this pod's latest status.
             self.members.peers.entry(from).and_modify(|peer| peer.needs_status = true);
             self.send_statuses(false);
         }
@@ -163,11 +167,14 @@ impl LongWindowState {
         }
 
         let mine = included.iter().find(|row| row.writer == place.writer).copied();
+        // The frozen bound on the confirmed usage holds only until the next proposal.
         self.open.entry(key).and_modify(|open| open.own.frozen = None);
         if may_accept && self.read(&key, |rows, own| own.accepts(rows, place, mine)) {
             return None;
         }
 
+        // An objector proposes its own usage. The peer's next proposal includes the returned row, so two pods that
+        // have both spent their shares still make progress.
         if self.table.row(&key, place.writer).unproposed > 0 {
             self.withdraw(key);
             self.propose(key);
@@ -177,6 +184,8 @@ impl LongWindowState {
         Some(self.table.row(&key, place.writer))
     }
 
+    /// Records a peer's objections and progress. Then ends the proposals that all members have replied to: each is
+    /// confirmed, or is repeated if a member objected.
     pub(super) fn receive_ack(&mut self, from: PodId, span: Span, is_backup: bool, objections: Vec<(AccountKey, Row)>) {
         for (key, row) in objections {
             self.merge_from_writer(from, key, row, false);
@@ -221,6 +230,7 @@ impl LongWindowState {
 
     /// Continues with some of the accounts that were waiting for the fleet to be healthy.
     pub(super) fn resume_parked(&mut self) {
+        // A retired pod is never healthy again, but it must still return its credit.
         if !self.members.is_healthy && !self.members.view.is_retired {
             return;
         }
@@ -239,6 +249,7 @@ impl LongWindowState {
         let writer = self.members.writer();
         if let Some(open) = self.open.get_mut(&key) {
             self.table.edit(key, writer, false, |rows| open.own.propose(rows, writer));
+            // Forget a pause that has ended, so that the next one gets its full maximum length.
             open.pause = open.pause.filter(|pause| self.now < pause.until);
         }
     }

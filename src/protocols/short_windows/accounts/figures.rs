@@ -194,6 +194,7 @@ impl Accounts {
         }
     }
 
+    /// Sends a peer this replica's usage or, in a summary, that of all replicas except the peer. Records what was sent.
     fn send_usage(&mut self, name: AccountKey, index: usize, kind: Kind, fleet: &Snapshot) {
         let Some(account) = self.accounts.get(name) else { return };
         let to = account.others[index].id;
@@ -215,6 +216,8 @@ impl Accounts {
         self.outbox.push((to, encode_report(key, WindowId::starting(name.start), name.caller, kind, usage)));
     }
 
+    /// Reports this replica's usage to the primary if it has changed enough. With `may_query`, it also asks for a
+    /// summary if its copy is stale. The primary itself corrects the summaries that it has sent.
     fn report(&mut self, name: AccountKey, may_query: bool, fleet: &Snapshot) {
         if !self.reports_usage {
             return;
@@ -256,6 +259,7 @@ impl Accounts {
         let index = account.index_of(primary);
         let first_new = self.outbox.len();
         self.send_usage(name, index, if wants_reply { Kind::Query } else { Kind::Update }, fleet);
+        // The only news is that no request is in flight any more, which can wait for the next datagram.
         if !wants_reply && !has_changed {
             self.deferred.extend(self.outbox.drain(first_new..));
         }

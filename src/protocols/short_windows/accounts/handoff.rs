@@ -62,6 +62,7 @@ impl Accounts {
                 let key = AccountKey { start, caller: *caller };
                 let Some(account) = self.accounts.get_mut(key) else { continue };
                 account.drain_wallet(start);
+                // The target allocates nothing for a listed caller, so the share must be sent with the balance.
                 self.shares.allocate(account, key, fleet);
                 account.is_shared = true;
                 let index = account.index_of(leaving.target);

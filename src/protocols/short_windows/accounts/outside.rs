@@ -109,6 +109,8 @@ impl Accounts {
 
         let mut forwards = Vec::new();
         if primary != fleet.me() {
+            // A refund that starts here goes to the primary. One that a primary sent here (`asked > 0`) goes back, so
+            // that the next peer is tried. Any other is dropped, so that no refund circulates.
             match from {
                 None => {
                     let index = account.index_of(primary);
@@ -126,6 +128,7 @@ impl Accounts {
                 account.expect_share_at(*holder);
             }
 
+            // Try first the peers that can have used the most, and send none more than it can have used.
             let share = account.limit.div_ceil(2);
             let others = account.others.iter().enumerate().filter(|(index, _)| bit(*index) & !asked != 0);
             let others = others.map(|(index, other)| {

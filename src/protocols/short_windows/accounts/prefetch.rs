@@ -36,6 +36,7 @@ impl Sticky {
     fn new(name: AccountKey, account: &Account) -> Self {
         let limit = account.local_limit;
         let used = account.own_usage(name.start).used;
+        // A request that cannot wait is rejected while the second half is fetched, so such callers get a larger margin.
         let expected = if account.cannot_wait {
             used.max(account.peak).saturating_mul(BURST_GROWTH)
         } else {
@@ -75,6 +76,7 @@ impl Accounts {
             if self.shares.is_closed || !self.open(name, limit, fleet) {
                 continue;
             }
+            // `local_limit` is 0 until the window has had a request here.
             let Some(account) = self.accounts.get_mut(name).filter(|account| account.local_limit == 0) else {
                 continue;
             };

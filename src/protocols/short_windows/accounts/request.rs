@@ -61,6 +61,7 @@ pub(super) fn request_rights(
     if !account.others.iter().any(|other| other.may_hold_rights && fleet.is_reachable(other.id)) {
         let changes = fleet.changes(name.start, |id| account.others.iter().any(|other| other.id == id));
         let lost_holders = holders.iter().filter(|holder| !fleet.is_reachable(**holder)).count();
+        // `changes` is only compared for equality. A different value starts one more recall from all peers.
         let changes = changes.wrapping_add(lost_holders as u16);
         if account.changes != changes {
             account.changes = changes;
