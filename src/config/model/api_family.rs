@@ -44,7 +44,9 @@ impl Deployment {
             None if self.provider != Profile::none() || self.upstream.host() == Some("api.openai.com") => {
                 ApiFamily::OpenAi
             }
+            // The other known providers copy OpenAI's API, but may serve Claude through Anthropic's.
             None if name_by_url(&self.upstream.to_string()).is_some() && !model.contains("claude") => ApiFamily::OpenAi,
+            // Any API may be behind another path, and both Azure and OpenAI-compatible providers use `/openai/v1`.
             None if !path.ends_with("/v1") || path.ends_with("/openai/v1") => return None,
             None if of_model(model).or_else(|| of_pattern(model)) == Some("openai") => ApiFamily::OpenAi,
             // An unknown upstream at `/v1` may have OpenAI's or Anthropic's API, but none of the others.

@@ -43,6 +43,9 @@ const PROBE_DIVISOR: u128 = 12;
 /// than this minute's usage. Another 429 in the next minute takes a larger step.
 const STEP_DIVISORS: [u64; 2] = [50, 10];
 
+/// The divisors for a 429 in the minute after the last estimate: between 1/10 and 1/3 of the limit.
+const SECOND_STEP_DIVISORS: [u64; 2] = [STEP_DIVISORS[1], 3];
+
 /// Dividing a quota by this gives the 5% that stays usable however little the upstream seems to allow. Some requests
 /// then still get through, so the fleet notices when the upstream's limit rises again.
 const MIN_USABLE_DIVISOR: u128 = 20;
@@ -252,15 +255,17 @@ impl ProviderEstimates {
         }
 
         let limit = known.map_or_else(|| quota.rate_per_minute(), |known| known.limit);
+        // The outside usage that is assumed so far. `weight` is in thousandths.
         let before =
             known.map_or(0, |known| u128::from(known.others) * u128::from(known.weight(snapshot.at)) / 1_000) as u64;
-        let [min, max] = STEP_DIVISORS.map(|part| before.saturating_add(limit / part).min(limit));
+        let raised_by = |divisor: u64| before.saturating_add(limit / divisor).min(limit);
         let used = snapshot.used[quota.unit() as usize].unwrap_or(limit);
 
         // A 429 in two consecutive minutes probably has the same cause, so raise the estimate of usage by clients
         // outside this fleet by a larger step.
         let is_second = known.is_some_and(|known| minute_of(known.at) + 1 == minute_of(snapshot.at));
-        let [min, max] = if is_second { [max, before.saturating_add(limit / 3).min(limit)] } else { [min, max] };
+        let divisors = if is_second { SECOND_STEP_DIVISORS } else { STEP_DIVISORS };
+        let [min, max] = divisors.map(raised_by);
         let others = limit.saturating_sub(used).clamp(min, max);
         self.store_own(quota.unit(), Learned { limit, others, seen: None, at: snapshot.at }, false);
     }

@@ -240,13 +240,16 @@ impl Accounts {
 
         let step = (limit / RESOLUTION / fleet.size()).max(1);
         let differs = |sent: Usage| {
+            // The step shrinks with what is left, so that the primary learns when the last rights are spent.
             let left_step = step.min(own.left).max(1);
+            // In debt, `left` stays at 0, so only `used` can show a change.
             let used_step = if is_in_debt { 1 } else { step };
             sent.left.abs_diff(own.left) >= left_step || sent.used.abs_diff(own.used) >= used_step
         };
         let has_changed = !holds_all && reports.sent.is_none_or(differs);
         let has_settled = reports.sent.is_some_and(|sent| sent.in_flight > 0) && own.in_flight == 0;
 
+        // A summary that came with a transfer is fresh, so the request that waited for the transfer needs no query.
         let is_current = may_query && std::mem::take(&mut reports.came_with_rights);
         let wants_reply = may_query && !holds_all && (now >= reports.expires || (has_changed && !is_current));
         if wants_reply {
