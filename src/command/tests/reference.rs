@@ -181,6 +181,8 @@ fn documented_defaults_match_parser() {
             *field_mut(&mut config, path) = parse_value(default);
             // A written `wait` also overrides that of a caller's slots.
             let written = parsed_debug(&config).replace("has_default_wait: false", "has_default_wait: true");
+            // A written `max_bodies` also applies under a memory limit.
+            let written = written.replace("is_max_bodies_set: true", "is_max_bodies_set: false");
             assert_eq!(written, absent, "{path}: {default}");
             compared += 1;
         } else if default == "required" {

@@ -60,7 +60,9 @@ async fn metrics_format_follows_accept_header() {
         assert!(plain.text.contains("# TYPE quotum_wait_seconds histogram\n"), "{}", plain.text);
         assert!(!plain.text.contains("EOF"));
         let samples = |text: &str| {
-            let mut lines: Vec<_> = text.lines().filter(|line| !line.starts_with('#')).map(str::to_owned).collect();
+            // The memory changes between two scrapes.
+            let is_steady = |line: &&str| !line.starts_with('#') && !line.contains("process_resident_memory_bytes");
+            let mut lines: Vec<_> = text.lines().filter(is_steady).map(str::to_owned).collect();
             lines.sort();
             lines
         };
