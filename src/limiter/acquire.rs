@@ -7,10 +7,9 @@
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
-use super::handle::{Decided, ResumedWait, Waiter};
 use super::permit::Permit;
 use super::shared::{Handle, unlock_and_wake};
 use crate::ledger::{
@@ -39,6 +38,31 @@ enum Waiting {
     NotAsked,
     Parked(Ticket),
     Done,
+}
+
+/// A request that may be queued.
+#[derive(Clone, Copy)]
+pub(super) struct Waiter<'a> {
+    pub(super) waker: &'a Waker,
+    pub(super) resumed: Option<ResumedWait>,
+}
+
+/// A wait that began before the request came to this queue.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ResumedWait {
+    /// The wait so far.
+    pub(super) waited: Duration,
+    /// The maximum wait.
+    pub(super) wait: Duration,
+}
+
+/// The result of the slow path.
+pub(super) struct Decided<'a> {
+    /// The deployment's latest handle.
+    pub(super) handle: &'a Handle,
+    /// The time of the decision.
+    pub(super) at: Timestamp,
+    pub(super) admission: Admission,
 }
 
 impl<'a> Acquire<'a> {

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use std::task::Waker;
 use std::time::Duration;
 
-use super::acquire::Acquire;
+use super::acquire::{Acquire, Decided, ResumedWait, Waiter};
 use super::below_limit::is_below_limit;
 use super::permit::{Charge, Permit};
 use super::policy::Policy;
@@ -19,31 +19,6 @@ use crate::ledger::{
     Admission, AdmissionRequest, Claim, Denied, ProviderLimit, Quota, Standing, Timestamp, UsageSnapshot, WaitPolicy,
 };
 use crate::wallet::Counter;
-
-/// A request that may be queued.
-#[derive(Clone, Copy)]
-pub(super) struct Waiter<'a> {
-    pub(super) waker: &'a Waker,
-    pub(super) resumed: Option<ResumedWait>,
-}
-
-/// A wait that began before the request came to this queue.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct ResumedWait {
-    /// The wait so far.
-    pub(super) waited: Duration,
-    /// The maximum wait.
-    pub(super) wait: Duration,
-}
-
-/// The result of the slow path.
-pub(super) struct Decided<'a> {
-    /// The deployment's latest handle.
-    pub(super) handle: &'a Handle,
-    /// The time of the decision.
-    pub(super) at: Timestamp,
-    pub(super) admission: Admission,
-}
 
 impl Handle {
     /// Reserves `claim` if this replica holds enough quota for it. Never waits.

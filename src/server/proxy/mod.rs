@@ -5,6 +5,7 @@
 pub(super) mod attempt;
 mod authentication;
 pub(super) mod forward;
+mod head;
 pub(super) mod health;
 mod model_list;
 mod native;
@@ -23,20 +24,20 @@ mod spelling;
 mod unsupported;
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
 use std::ops::ControlFlow;
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
-use axum::extract::{ConnectInfo, Request, State};
+use axum::extract::{Request, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::routing::{MethodRouter, any, get, post};
 use tower_http::cors::{AllowHeaders, AllowMethods, AllowOrigin, CorsLayer, ExposeHeaders};
 
+use self::head::Head;
 use self::overrides::Overrides;
 use self::parse::Parsed;
 use self::path::{ApiPath, BASES};
@@ -44,12 +45,11 @@ use self::rerouted::{Forwarded, Rerouted};
 use self::resource_ids::{ResourceLocations, StoredResource, is_uncharged};
 use self::routed::Routed;
 use self::unsupported::{method_not_allowed, other_api, unknown_model, unknown_url, unnamed_model};
-use super::auth::callers::{Authenticated, Callers};
+use super::auth::callers::Callers;
 use super::auth::credentials::Credentials;
 use super::auth::identity::Identity;
 use super::auth::model_access::ModelAccess;
 use super::auth::sender::Addresses;
-use super::downstream::body_memory::Tenant;
 use super::downstream::request_body::{BodyReader, Ticket};
 use super::records::layer::traced;
 use super::records::trace::{Recorder, Trace};
@@ -95,29 +95,6 @@ pub(crate) struct Proxy {
     pub(super) outcomes: Arc<Outcomes>,
     pub(super) holders: ResourceLocations,
     pub(super) recorder: Arc<Recorder>,
-}
-
-/// A request's method, URI and headers, with its remote address and its caller.
-pub(super) struct Head {
-    pub(super) parts: Parts,
-    pub(super) from: Option<IpAddr>,
-    /// Set by [`Proxy::authenticate`], as is `caller`.
-    pub(super) tenant: Tenant,
-    /// `None` unless the callers file accepted the request's credential.
-    pub(super) caller: Option<Authenticated>,
-}
-
-impl Head {
-    /// Splits a routed request, which is not yet authenticated.
-    fn split(request: Request) -> (Self, Body) {
-        let (parts, body) = request.into_parts();
-        let from = parts.extensions.get::<ConnectInfo<SocketAddr>>().map(|ConnectInfo(address)| address.ip());
-        (Self { parts, from, tenant: Tenant::default(), caller: None }, body)
-    }
-
-    pub(super) fn identity(&self) -> Option<&Identity> {
-        self.caller.as_ref().map(|caller| &caller.identity)
-    }
 }
 
 impl Proxy {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::Head;
+use super::head::Head;
 use super::overrides::Overrides;
 use crate::layer::admission::deployment::Deployment;
 use crate::layer::parts::Prompt;
