@@ -51,6 +51,7 @@ impl Ledger {
     pub(super) fn note_closed(&mut self, now: Timestamp) {
         let log = &mut self.closed_log;
         let has_joined = self.fleet.roster.first().is_some();
+        // `next_check` is `None` until the first call after the join.
         if has_joined && log.next_check.is_none() {
             self.deployments.open_restored(&mut self.fleet, now);
         }
@@ -64,6 +65,7 @@ impl Ledger {
         }
         log.next_check = Some(now.plus(CHECK_EVERY));
 
+        // A closed limit admits nothing until its window ends. It is logged once for each such window.
         log.logged.retain(|(_, until)| now < *until);
         for closed in self.deployments.closed(&self.fleet, now) {
             if log.logged.insert((closed.limit.clone(), closed.until)) {
@@ -71,7 +73,8 @@ impl Ledger {
             }
         }
 
-        // A finding that this check does not repeat is dropped. A departing replica keeps none.
+        // A finding is a part of a window that cannot be used, and `before` has those of the previous check. One that
+        // this check does not repeat is dropped. A departing replica keeps none.
         let mut before = std::mem::take(&mut log.findings);
         if self.fleet.roster.end().is_some() {
             return;
@@ -92,6 +95,7 @@ impl Ledger {
             // A limit that has been logged as closed needs no second line about its unusable part.
             let is_closed = log.logged.range((limit.clone(), now)..=(limit.clone(), Timestamp::NEVER)).next().is_some();
             let is_logged = finding.logged.as_ref() == Some(&finding.latest.cause);
+            // A transfer or a recount may still resolve the problem, so the same cause must last for several checks.
             if finding.checks_of_cause >= CHECKS && !is_closed && !is_logged {
                 finding.logged = Some(finding.latest.cause.clone());
                 self.fleet.notes.add(Note::QuotaUnusable { problem: finding.latest.describe(now) });

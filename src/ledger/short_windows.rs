@@ -70,6 +70,7 @@ impl Ledger {
     pub(crate) fn snapshot(&mut self, start: Timestamp, now: Timestamp) -> Snapshot {
         let now = self.fleet.time.advance(now);
         let takes_part = self.mailbox.takes_part();
+        // Members may be fixed at most `MAX_LEAD` ahead. The floors of new replicas rely on that bound.
         let mut fleet = self.fleet.roster.snapshot(start.min(now.plus(MAX_LEAD)), takes_part, now);
         // The snapshot fixes the members of these windows. Persist that before any share of them can be spent, so that
         // a restarted process does not take the same shares again.
@@ -97,6 +98,7 @@ impl Ledger {
     /// Fixes this replica's departure. With per-caller limits, it tells all peers at once, including those that leave too,
     /// and waits for their departures before it picks its handoff target. A target that has begun its own handoff takes none.
     pub(super) fn begin_departure(&mut self, now: Timestamp) {
+        // Both `retire` and `leave` call this, and only the first call announces the departure.
         let is_new = self.fleet.roster.end().is_none();
         self.deployments.schedule_departure(&mut self.fleet, now);
 
@@ -117,11 +119,14 @@ impl Ledger {
             return;
         }
 
+        // The target and the assignments are decided once. Two targets could allocate the same share.
         if self.mailbox.leaving().is_none() {
+            // Wait for the departures of peers that stop at the same time, and for any handoff to this replica.
             if self.mailbox.is_handoff_postponed(now) {
                 return;
             }
 
+            // Ids sort by start time, so the highest is the newest peer.
             let peers = self.fleet.roster.peers().map(|(id, _)| id);
             let target = peers
                 .filter(|id| self.mailbox.is_supported_by(*id) == Some(true) && self.fleet.is_reachable(*id, now))
@@ -134,6 +139,7 @@ impl Ledger {
                 }
             };
 
+            // Windows that have already ended need no assignment.
             let oldest = self.mailbox.current_starts(now).min().unwrap_or(now);
             // A start of zero takes the snapshot without fixing the members of any further window.
             let fleet = self.snapshot(Timestamp::ZERO, now);
@@ -147,6 +153,7 @@ impl Ledger {
             return;
         }
 
+        // Messages can be lost, so every tick repeats the assignments until the handoff is complete.
         for assignment in &leaving.assignments {
             self.fleet.send(Target::Replica(target), Message::Seat(Arc::clone(&assignment.seat)));
         }
@@ -173,6 +180,7 @@ impl Ledger {
             self.fleet.send(Target::Replica(from), Message::Heir(self.takeovers()));
         }
 
+        // A sender that is gone passes these shares on in turn, so its list must not replace that of its own target.
         if !self.fleet.roster.is_gone(from) {
             for id in departed.iter().filter(|id| **id != from && self.fleet.roster.knows(**id)) {
                 self.mailbox.set_handoff_target(*id, from);
@@ -189,6 +197,7 @@ impl Ledger {
     /// While this replica still lacks the same list from its peers, it adds its own id, which asks them to reply with
     /// theirs.
     pub(crate) fn announce_takeovers(&mut self, now: Timestamp) {
+        // First forget the assignments whose last window has ended, and the replicas that have left the roster.
         self.mailbox.drop_seats(now);
         self.mailbox.retain_known(|id| self.fleet.roster.knows(id));
 
@@ -212,6 +221,7 @@ impl Ledger {
     pub(crate) fn take_work(&mut self, now: Timestamp) -> CallerWork {
         let is_due = self.mailbox.take_due(now);
         let hands_off = is_due && self.mailbox.leaving().is_some() && !self.mailbox.has_handed_over();
+        // `take_tick` clears its flag, so there is at most one round of prefetches per tick.
         let prefetches = self.mailbox.take_tick() && self.fleet.attached && !self.fleet.roster.is_leaving();
         CallerWork {
             received: self.mailbox.take_received(),
@@ -257,6 +267,7 @@ impl Ledger {
         totals: Vec<(ReplicaId, CallerUpdate)>,
         due: Option<Timestamp>,
     ) -> bool {
+        // Updates that were waiting for a message to the same peer go first, so that it receives them in order.
         for (to, latest) in totals {
             for update in self.mailbox.take_delayed(to).into_iter().chain([latest]) {
                 self.fleet.send(Target::Replica(to), Message::Totals(update));

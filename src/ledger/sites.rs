@@ -32,6 +32,8 @@ impl Ledger {
         let fleet = &self.fleet;
         let sharing = Vec::from_iter(fleet.roster.sharing_peers());
 
+        // An unplaced peer is one that no name has listed to this pod, so it may belong to any site. It stands in for
+        // the members of a site of which no silent member is known.
         let unplaced_peers = || fleet.roster.peers().filter(|(_, endpoint)| !fleet.roster.is_placed(endpoint.addr));
         let unplaced = unplaced_peers().filter(|(id, _)| !fleet.is_reachable(*id, now)).count();
         let hears_unplaced = unplaced_peers().any(|(id, _)| fleet.is_heard_by_peer(id, now));

@@ -143,6 +143,7 @@ impl Ledger {
         let states = limits.active.iter().map(|key| &limits.keys[*key]);
         let usage = states.filter(|state| limits[state.limit].configured).map(|state| {
             let window = state.window_at(now);
+            // After a reload, the running window may still have the previous amount.
             let quota = state.version_at(window.start()).quota;
             (limits[state.limit].name.clone(), quota, state.used_in(window), quota.slices().max_spendable())
         });
@@ -246,6 +247,7 @@ impl Ledger {
         blocked.extend(self.one_way_failure(clock));
         blocked.extend(self.usage_blocked(self.fleet.time.now));
         let behind = self.fleet.time.behind(clock);
+        // Two clocks within the tolerance can differ by twice `EPSILON`, so a smaller step back is not reported.
         blocked.extend((behind > 2 * EPSILON).then(|| Blocked::clock_stepped_back(self.fleet.roster.me(), behind)));
 
         // `who` is a replica id or an address. If that pod is evidently running, replace the advice about dead pods.
@@ -276,6 +278,7 @@ impl Ledger {
         // A peer confirms receipt by echoing the send time of our latest frame. That is a raw clock reading, which may
         // step back, so compare it with the raw `clock`.
         let unheard_for = heard.iter().map(|peer| clock.min(now).since(peer.echo)).min()?;
+        // Without any echo, `unheard_for` would count from the Unix epoch.
         let has_ever_echoed = heard.iter().any(|peer| peer.echo > Timestamp::ZERO);
         (has_ever_echoed && unheard_for >= UNREACHABLE_AFTER).then(|| {
             Blocked::outgoing_lost(self.fleet.roster.me(), self.fleet.roster.endpoint(), heard.len(), unheard_for)
@@ -289,6 +292,7 @@ impl Ledger {
         let mut problems = Vec::new();
         for (id, endpoint) in self.fleet.roster.peers().filter(|(id, _)| !self.fleet.is_reachable(*id, now)) {
             let peer = self.fleet.peers.get(id).copied().unwrap_or_default();
+            // `unheard` is the time since its last frame, and `unechoed` the age of our latest frame that it has confirmed.
             let unheard = now.since(peer.last_seen);
             let unechoed = clock.min(now).since(peer.echo);
             // Skip a peer that has never sent anything. `Roster::blocked` reports those.
@@ -298,6 +302,7 @@ impl Ledger {
 
             let mut problem = Blocked::unreachable_peer(id, endpoint, unheard, unechoed, self.fleet.roster.directory());
             self.fleet.roster.explain_silence(&mut problem, now);
+            // If the pod is evidently running, replace the advice about dead pods.
             if self.fleet.is_heard_by_peer(id, now) {
                 problem.add_heard_by_peer();
             }
@@ -336,6 +341,7 @@ impl Ledger {
         let own =
             self.deployments.limits.iter().filter(|(_, limit)| limit.configured).flat_map(|(_, limit)| &limit.keys);
         let mut states = own.map(|key| &self.deployments.limits.keys[*key]).filter(|state| state.ring.is_in_force(now));
+        // A long window is released in steps, so it is enough to have joined by the start of the latest step.
         self.fleet.roster.first().is_some_and(|first| {
             !self.fleet.roster.is_declared_gone()
                 && !self.fleet.roster.is_clock_off()
@@ -372,6 +378,7 @@ impl Ledger {
         self.open_windows_if(limit, |key| Shape::of(key) == Shape::of(&Key { quota, ..*key }))
     }
 
+    /// Returns the window start, reserved, refunded and owned quota of each open window of the `wanted` quotas.
     fn open_windows_if(&self, limit: &str, wanted: impl Fn(&Key) -> bool) -> Vec<(Timestamp, u64, u64, u64)> {
         let Some(limit) = self.deployments.limits.number_of(LimitId::of(limit)) else { return Vec::new() };
         let keys = self.deployments.limits[limit].tracked.iter().map(|key| &self.deployments.limits.keys[*key]);
@@ -423,6 +430,7 @@ impl Ledger {
         let limit = &self.deployments.limits[number];
         let quotas = self.deployments.limits.in_force(number, now).map(|key| {
             let state = &self.deployments.limits.keys[key];
+            // `closed` has the totals of the windows that have closed, so those that are open are added.
             let mut counters = state.closed;
             for account in state.open.values() {
                 let usage = account.usage(&state.ring);

@@ -22,6 +22,7 @@ impl Fleet {
             return;
         }
 
+        // Addresses come first, and then the known peers that owe an acknowledgement, at most once per tick each.
         self.roster_budget = ROSTER_BUDGET;
         self.greet(self.roster.awaited());
 
@@ -30,6 +31,7 @@ impl Fleet {
         for id in owing {
             let tries = self.peers.get(id).map_or(0, |peer| peer.roster_tries);
             let sent = self.peers.get(id).map_or(Timestamp::ZERO, |peer| peer.roster_sent);
+            // A peer that has ignored many tries is probably down, so it is retried less often.
             let pause = if tries < EAGER_TRIES { self.time.interval } else { self.time.interval * 10 };
             if now >= sent.plus(pause) {
                 self.send_roster(id, now);
@@ -60,11 +62,13 @@ impl Fleet {
     pub(crate) fn send_roster(&mut self, to: ReplicaId, now: Timestamp) {
         let message = self.roster.message_to(Some(to), self.is_turn_of(to, now), &mut self.roster_budget);
         if let Some(peer) = self.peers.get_mut(to) {
+            // `announce` backs off by the number of sends in a row that the peer has not acknowledged.
             peer.roster_tries = if self.roster.owes_ack(to) { peer.roster_tries.saturating_add(1) } else { 0 };
             peer.roster_sent = now;
         }
 
         self.send(Target::Replica(to), Message::Roster(message));
+        // Only a large list has a hash. If the peer's is equal, it can stop sending its changes about other members.
         if let Some(digest) = self.roster.digest() {
             self.send(Target::Replica(to), Message::Digest(digest));
         }
@@ -82,6 +86,7 @@ impl Fleet {
     fn is_turn_of(&self, to: ReplicaId, now: Timestamp) -> bool {
         let turns = self.peers.len() as u64 / ROSTER_SENDERS + 1;
         let tick = now.unix_ms() / self.time.interval.as_millis().max(1) as u64;
+        // Mixing in both ids spreads the senders to one peer over the ticks, without any coordination.
         ((to.bits() ^ self.roster.me().bits()) as u64).wrapping_add(tick).is_multiple_of(turns)
     }
 }

@@ -9,6 +9,7 @@ use crate::quota::{Mode, Quota, Timestamp};
 /// Returns for how long a new fleet can be without a share of a quota, if it then rejects requests for over a minute.
 pub(crate) fn longest_closure(quota: Quota, mode: Mode) -> Option<Duration> {
     let slices = quota.slices();
+    // A long window is released in steps, and a new fleet has a share from the next step on.
     let period = slices.length() / slices.release_steps;
     (period > Duration::from_secs(60) && mode.has_rights() && mode != Mode::Observe).then_some(period)
 }

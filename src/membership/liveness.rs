@@ -72,7 +72,8 @@ impl Peers {
         self.by_id.len()
     }
 
-    /// Updates a peer's state from the header of a frame that it sent.
+    /// Updates a peer's state from the header of a frame that it sent: when it was last seen, the round-trip time and
+    /// the clock skew. If too many senders are tracked, forgets the one that has been silent for longest.
     pub(crate) fn handle_contact(&mut self, contact: Contact, time: Time) {
         let Time { now, clock, .. } = time;
         // Senders need not be on the roster, so its size limit does not bound this map.
@@ -87,6 +88,7 @@ impl Peers {
         peer.last_seen = now;
         peer.contact = Some(contact);
 
+        // An echo is one of our own send times, so one from the future cannot be right.
         if let Some(echo) = contact.echo.filter(|echo| *echo <= now) {
             let is_new = echo > peer.echo;
             peer.echo = peer.echo.max(echo);
@@ -94,19 +96,22 @@ impl Peers {
             // because a repeated one measures idle time instead. The echo is a raw reading of our clock, so compare it
             // with `clock` and not with the monotonic `now`.
             if is_new && echo <= clock {
+                // A sample is at least 1 ms, because an `rtt_ms` of 0 means that there is no estimate yet.
                 let sample = (clock.since(echo).as_millis() as u64).max(1);
                 // A round-trip time sample includes the time that the peer took to reply, so the smallest sample is the
                 // best estimate. The estimate may rise by 1/16 per frame, in case the network has become slower.
                 peer.rtt_ms = if peer.rtt_ms == 0 { sample } else { sample.min(peer.rtt_ms + peer.rtt_ms / 16 + 1) };
 
-                // Keep the lowest estimate, until a rise is too large for a heartbeat to explain.
+                // Keep the lowest estimate, until a rise is too large for a heartbeat to explain. An idle peer can
+                // delay its echo by two intervals.
                 let estimate = Duration::from_millis(peer.rtt_ms);
                 let lowest = peer.network_round_trip.filter(|lowest| estimate <= *lowest + time.interval * 5 / 2);
                 peer.network_round_trip = Some(lowest.map_or(estimate, |lowest| lowest.min(estimate)));
             }
         }
 
-        // On an idle link, the round trip includes the wait for a heartbeat, which a long interval makes seconds.
+        // The frame was in transit for about half a round trip, which is not skew. That time is capped: on an idle
+        // link, the round trip includes the wait for a heartbeat, which a long interval makes seconds.
         let transit_ms = peer.rtt_ms.min(MAX_ROUND_TRIP.as_millis() as u64) / 2;
         peer.skew_ms = contact.sent_at.unix_ms() as i64 + transit_ms as i64 - clock.unix_ms() as i64;
     }
@@ -120,6 +125,7 @@ impl Peers {
     pub(crate) fn handle_rejected(&mut self, rejected: BTreeMap<SocketAddr, &'static str>, now: Timestamp) {
         self.rejected.retain(|_, (_, at)| now.since(*at) < REJECTED_FOR);
         for (addr, why) in rejected {
+            // Any host can send such frames, so the number of addresses is bounded.
             if self.rejected.len() < MAX_MEMBERS || self.rejected.contains_key(&addr) {
                 self.rejected.insert(addr, (why, now));
             }
@@ -165,6 +171,7 @@ impl Peers {
             _ => Some(i64::midpoint(skews[middle - 1], skews[middle])),
         };
 
+        // The skews are relative to this clock, so this clock's offset from the median is the negated median.
         let tolerance = EPSILON.as_millis() as u64;
         self.clocks_off =
             median.map_or(0, |right| skews.iter().filter(|skew| i64::abs_diff(**skew, right) > tolerance).count());

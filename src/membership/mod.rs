@@ -71,8 +71,10 @@ impl Fleet {
         self.outbox.push_back(Transmit { to, message });
     }
 
-    /// Records a takeover, and logs it unless a similar one has just been logged.
+    /// Records a takeover, and logs it unless a similar one has just been logged. A `limit` of `None` stands for all
+    /// callers' limits.
     pub(crate) fn record_takeover(&mut self, limit: Option<Arc<str>>, unit: Unit, amount: u64, is_reload: bool) {
+        // The cause is inferred. Without a skipped pod or a reload, the quota's holder must have stopped or restarted.
         let lost_pods = self.roster.skipped_names().join(", ");
         let cause = if !lost_pods.is_empty() {
             Cause::LostPod
@@ -108,6 +110,7 @@ impl Fleet {
 
     /// Returns whether a replica has started, stopped or been lost since the shares of this window were fixed.
     pub(crate) fn has_changed_in(&self, window: crate::quota::Window, now: Timestamp) -> bool {
+        // Shares are fixed one lead time before a window starts. A minute has the longest lead time.
         let fixed = window.start().minus(crate::quota::WindowLength::MINUTE.lead());
         let mut all = self.roster.everybody().map(|(id, _, gone)| gone.unwrap_or(id.started()));
         self.roster.me().started() >= fixed || all.any(|change| change >= fixed) || self.has_lost_peer(now)

@@ -79,6 +79,7 @@ impl TakenOver {
         now: Timestamp,
     ) -> Option<Blocked> {
         let amounts = self.0.entry(subject.clone()).or_default();
+        // The status has stopped listing the earlier takeovers, so the amount that it shows starts again from zero.
         if now.since(amounts.latest) >= LISTED_FOR {
             amounts.listed = 0;
         }

@@ -63,6 +63,7 @@ impl Unusable {
 }
 
 impl Reason {
+    /// Returns the cause of the problem, and the action that resolves it.
     fn describe(&self, kind: Kind) -> (String, String) {
         let (why, resolve) = match self {
             Self::Keep if kind == Kind::Pending => {

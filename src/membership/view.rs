@@ -21,9 +21,11 @@ impl Fleet {
     /// replica lacks the protocols itself, and has no such peers.
     pub(crate) fn peer_views(&self, takes_part: bool, now: Timestamp) -> Vec<PeerView> {
         let peers = self.roster.everybody().filter(|(id, _, gone)| {
+            // A replica that is gone may still be finishing requests, so it is included while its frames arrive.
             let runs = gone.is_none() || self.peers.was_seen_recently(*id, self.time);
             runs && takes_part && self.support.of(*id) != Some(false)
         });
+        // A peer whose support for the protocols is not known yet is included, but as unreachable.
         let peers = peers.map(|(id, _, gone)| PeerView {
             id: id.bits(),
             is_leaving: gone.is_some(),
@@ -35,6 +37,7 @@ impl Fleet {
     /// Returns a nonzero hash of the members, unless this replica may not be one, or another may be spending quota.
     pub(crate) fn settled_members(&self, now: Timestamp) -> Option<u64> {
         let roster = &self.roster;
+        // A replica that has an end, is fenced or has a wrong clock takes no further shares.
         let is_member = roster.end().is_none() && !roster.is_fenced(now) && !roster.is_clock_off();
         if !is_member || !roster.knows_all() || self.running_non_member().is_some() {
             return None;

@@ -32,6 +32,7 @@ impl Inner {
         let mut debts = self.callers.debts.debts.lock().ignore_poison();
         let result = change(&mut debts, now);
         let messages = debts.poll(now);
+        // While this flag is clear, readers skip the lock.
         self.callers.debts.is_in_use.store(!debts.is_empty(), Ordering::Release);
         drop(debts);
 
@@ -45,6 +46,7 @@ impl Inner {
         result
     }
 
+    /// Merges peers' messages about debts, and sends this replica's own reports that are due.
     pub(super) fn exchange_debts(&self, received: Vec<(ReplicaId, DebtMessage)>) {
         if !received.is_empty() || self.callers.debts.is_in_use.load(Ordering::Acquire) {
             self.change_debts(|debts, now| {
@@ -85,6 +87,8 @@ impl OwnDebts {
         self.inner.read_debts(|debts| debts.suspended_until(self.caller))
     }
 
+    /// Records a debt that is forgotten at `until`. Returns whether it is the first with this quota and end, so that its
+    /// repayment has yet to be started.
     pub(crate) fn owe(&self, quota: Quota, amount: u64, until: Timestamp) -> bool {
         amount > 0 && self.inner.change_debts(|debts, now| debts.owe(self.caller, quota, amount, until, now))
     }
@@ -143,7 +147,9 @@ impl FleetDebt {
     /// Returns the time from which the debts leave this much for a request, or `None` if they may do so now.
     pub(crate) fn leaves(&self, needed: u64) -> Option<Timestamp> {
         let owed = self.sum();
+        // `spare` is what the debts may take from a window, if the request is still to fit.
         let spare = self.capacity.saturating_sub(needed);
+        // Lasting debts take a limited amount from each window. Expiring ones take all that they can get.
         let per_window = owed.per_window.saturating_add(owed.expiring);
 
         // If the debts take too much of each window, the request waits until they have shrunk to `spare`. Otherwise
@@ -172,6 +178,8 @@ impl FleetDebt {
 }
 
 impl CallerQuota {
+    /// Returns whether an overrun can outlast its window. A request always counts as 1, so it has no overrun, and a long
+    /// fixed window takes its overruns itself.
     fn can_have_debts(&self) -> bool {
         self.quota.unit() != Unit::Requests && (self.table().is_some() || !self.quota.lookback().is_zero())
     }
@@ -194,11 +202,13 @@ impl Caller {
 
             let (standing, usage) = self.standing(limited, false);
 
-            // Two pods hold a caller's limit, and the half of a lost one repays nothing.
+            // Two pods hold a caller's limit, and the half of a lost one repays nothing. That half shows as the part of
+            // `standing.used` that no replica has reported as used.
             let has_lost_peer = inner.lock().ledger.fleet().has_lost_peer(now);
             let lost = if has_lost_peer { standing.used.saturating_sub(usage.used).min(standing.limit / 2) } else { 0 };
 
             let unspent = standing.limit.saturating_sub(usage.used.saturating_sub(usage.in_flight));
+            // The capacity is at least 1, because `leaves` divides by it.
             Some(FleetDebt { standing, parts, capacity: (standing.limit - lost).max(1), unspent })
         })
     }

@@ -27,6 +27,7 @@ impl Inner {
         let now = self.clock.now().unix_ms();
         let latest = &self.callers.latest;
         let seen = latest.load(Ordering::Relaxed);
+        // Write only when the time has advanced, so that most requests only read this shared value.
         if now > seen {
             latest.fetch_max(now, Ordering::Relaxed);
         }
@@ -34,6 +35,7 @@ impl Inner {
     }
 
     /// Returns a cached view of the fleet's members and their reachability, valid for windows that start by `start`.
+    /// Taking a new one locks the ledger, and fixes the members of those windows.
     pub(super) fn snapshot(&self, start: Timestamp, now: Timestamp) -> Arc<Snapshot> {
         let cached = self.callers.fleet.read().ignore_poison();
         if let Some(view) = cached.as_ref()
@@ -75,6 +77,7 @@ impl Inner {
     pub(super) fn with_all_shards(&self, mut act: impl FnMut(&mut Shard, &Snapshot, Timestamp)) {
         let now = self.now_for_callers();
         let tables = self.callers.all();
+        // A view that is valid for the latest of the current windows is valid for all of them.
         let Some(start) = tables.iter().map(|table| table.grid.window_at(now).start()).max() else { return };
         let fleet = self.snapshot(start, now);
 
@@ -103,6 +106,7 @@ impl Inner {
             let mut core = self.lock();
             core.ledger.queue_caller_updates(effects.deferred);
             let is_sooner = core.ledger.send_caller_updates(effects.totals, effects.due);
+            // Setting `parked` wakes the cluster loop, which must learn of an earlier deadline.
             core.parked |= is_sooner || is_urgent;
             unlock_and_wake(core);
         }
@@ -134,6 +138,7 @@ impl Inner {
 
         for table in self.callers.all() {
             let next = table.grid.next(table.grid.window_at(now));
+            // A window opens one lead time before its start. Until then its members are not fixed.
             if now < next.opens() {
                 continue;
             }
@@ -141,6 +146,7 @@ impl Inner {
             for shard in &table.shards {
                 let sticky_callers = lock(shard).accounts.take_sticky_callers(next, &mut budget, now);
                 if !sticky_callers.is_empty() {
+                    // Taking a view can lock the ledger, so the shard is not locked meanwhile.
                     let fleet = self.snapshot(next.start(), now);
                     let mut shard = lock(shard);
                     shard.accounts.prefetch(&sticky_callers, next, &fleet);
@@ -173,6 +179,7 @@ impl Inner {
         let now = self.now_for_callers();
         let mut effects = Effects::default();
         for (from, totals) in received {
+            // This replica can be a caller's primary without having the limit configured, so a peer may create the table.
             let Some(table) = self.callers.table(totals.key, false) else { continue };
             let fleet = self.snapshot(totals.window.start(), now);
             let mut shard = table.shard(totals.caller);
@@ -190,6 +197,7 @@ impl Inner {
     /// Switches to cluster operation. Requests may wait for peers, and quota owned in standalone operation is
     /// forfeited.
     pub(in crate::limiter) fn enable_waiting(&self) {
+        // The cached view is still that of a standalone replica, which would take the whole of every limit.
         *self.callers.fleet.write().ignore_poison() = None;
         self.callers.is_driven.store(true, Ordering::Relaxed);
         self.with_all_shards(|shard, _, _| shard.accounts.forfeit());

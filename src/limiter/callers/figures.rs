@@ -56,6 +56,7 @@ impl Caller {
     /// The future holds no quota. It is never woken if a reply is lost, so use it with a timeout.
     async fn replies(&self) {
         for table in self.of.limits.iter().filter_map(CallerQuota::table) {
+            // `reader` removes this task's waker when the wait ends or is cancelled.
             let mut reader = UsageWaiter { table, caller: self.id, number: None };
             poll_fn(|cx| {
                 let now = self.of.inner.now_for_callers();
@@ -137,6 +138,7 @@ impl CallerPermit {
     /// Extends this permit's `guard` to all the quotas that it has reserved so far.
     pub(super) fn mark_in_flight(&self, guard: &mut Option<InFlight>) {
         let Some(of) = &self.of else { return };
+        // `starts` has the start of each charged window. A new guard covers no quota yet.
         let guard = guard.get_or_insert_with(|| InFlight {
             of: Arc::clone(of),
             caller: self.caller,

@@ -14,6 +14,7 @@ pub(crate) struct CallersInUse {
 }
 
 impl Limiter {
+    /// Collects the callers of the limit `name` from its long windows and its current short ones, and all debtors.
     pub(crate) fn callers_in_use(&self, name: &str) -> CallersInUse {
         let inner = &self.inner;
         let limit = LimitId::of(name);

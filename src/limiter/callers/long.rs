@@ -20,6 +20,7 @@ impl Inner {
     /// Reserves from an account. Returns a future if the request has to wait for a loan.
     pub(super) fn reserve_long(&self, request: Request) -> Result<Option<Decision<'_>>, Rejection> {
         self.with_core(|core, now| {
+            // Only a background loop ends a wait, so without one the request must not be queued.
             let may_wait = request.may_wait && core.ledger.is_driven();
             match core.ledger.usage_mut().reserve(Request { may_wait, ..request }, now) {
                 Outcome::Admitted => Ok(None),
@@ -32,6 +33,7 @@ impl Inner {
     /// Starts to wait until the reservations so far are on a second pod and in the log. `None` if there is no need to.
     pub(super) fn await_backup(&self) -> Option<Decision<'_>> {
         self.with_core(|core, now| {
+            // Without a background loop, nothing would time the wait out.
             if !core.ledger.is_driven() {
                 return None;
             }

@@ -130,7 +130,8 @@ fn replace(of: &CallerLimit, caller: CallerId, starts: Starts, reserved: Claim, 
     }
 }
 
-/// Replaces the reserved amount with the actual usage in one quota.
+/// Replaces the reserved amount with the actual usage in one quota, in the window that begins at `start`. Usage above
+/// the reservation is charged.
 pub(super) fn give_back(of: &CallerLimit, caller: CallerId, index: usize, start: Timestamp, reserved: u64, used: u64) {
     let CallerQuota { accounts, amount, wallet, .. } = &of.limits[index];
     // A refund that the handle's wallet accepts needs no lock.

@@ -82,6 +82,8 @@ impl Table {
 }
 
 impl Shard {
+    /// Takes the messages and counts that the accounts have collected, and passes their decisions to the waiting
+    /// requests. The caller must publish the result, which has those requests' wakers.
     pub(super) fn effects(&mut self) -> Effects {
         let mut effects = Effects {
             totals: self.accounts.take_totals(),
@@ -172,6 +174,7 @@ impl Registry {
     /// Returns the table for a quota, creating it if needed. For a key from a peer (`is_ours` is false), returns `None`
     /// if there are too many tables or the quota is not valid for callers.
     pub(super) fn table(&self, key: Key, is_ours: bool) -> Option<Arc<Table>> {
+        // The amount is not part of the name, so callers with custom amounts share their limit's table.
         let name = (key.limit, key.quota.unit(), key.quota.grid());
         if let Some(table) = self.tables.read().ignore_poison().get(&name) {
             return Some(Arc::clone(table));
@@ -190,6 +193,7 @@ impl Registry {
             }
             Arc::new(table)
         };
+        // Another thread may have created the table between the two locks.
         Some(Arc::clone(tables.entry(name).or_insert_with(create)))
     }
 }

@@ -83,6 +83,7 @@ impl Caller {
         now: Timestamp,
     ) -> Result<Starts, CallerDenied> {
         for (index, limited) in of.limits.iter().enumerate() {
+            // `starts` has the start of the charged window for each quota that the fast path has taken.
             if starts[index] != UNCHARGED {
                 continue;
             }
@@ -91,6 +92,7 @@ impl Caller {
                 Accounts::Short(table) => self.reserve(limited, table, claim, None, now),
                 Accounts::Long(quota) => {
                     let request = self.long_request(limited, quota, claim, false);
+                    // The request may not wait, so `Ok` is never a pending loan.
                     match self.of.inner.reserve_long(request) {
                         Ok(_) => Admission::Admitted(request.key.period.start),
                         Err(why) => Admission::Denied(reason(why)),
@@ -146,7 +148,8 @@ impl Caller {
         Ok((permit, in_flight))
     }
 
-    /// Reserves in one quota after the other. `in_flight` covers those that were held during a wait.
+    /// Reserves in one quota after the other. `in_flight` covers those that were held during a wait. With `retries`, a
+    /// silent replica is asked again.
     async fn acquire_each(
         &self,
         claim: Claim,
@@ -154,6 +157,7 @@ impl Caller {
         retries: bool,
     ) -> Result<CallerPermit, CallerDenied> {
         let of = self.for_request();
+        // The permit starts empty. If this future is dropped, the permit refunds the quotas that it holds by then.
         let mut permit = CallerPermit::new(of, self.id, claim, [UNCHARGED; MAX_LIMITS]);
 
         for (index, limited) in self.of.limits.iter().enumerate() {
@@ -276,6 +280,7 @@ impl Caller {
             }
         };
 
+        // The account may have been opened with a higher limit than this handle has.
         let spendable = figures.here.min(limit);
         let left = figures.fleet.left.min(limit);
         let standing = Standing {
@@ -309,6 +314,7 @@ impl Caller {
             return Admission::Admitted(start);
         }
 
+        // Next, try the caller's account under the shard's lock. That needs no view of the fleet.
         let taken = table.shard(self.id).accounts.take(self.id, limited.amount, amount, limited.wallet.as_ref(), now);
         taken.map_or_else(|| self.admit(limited, table, amount, waker), Admission::Admitted)
     }
@@ -318,6 +324,7 @@ impl Caller {
     fn admit(&self, limited: &CallerQuota, table: &Table, amount: u64, waker: Option<&Waker>) -> Admission {
         let caller = self.id;
         let limit = limited.amount;
+        // No peer can help with this request. `denied_by` reports it as too large.
         if amount > limit {
             return Admission::Denied(RejectReason::Exhausted);
         }
@@ -326,6 +333,7 @@ impl Caller {
             // Read this under the shard lock. A stopping cluster loop rejects all waiters under that lock, so none is
             // missed.
             let is_driven = self.of.inner.callers.is_driven.load(Ordering::Relaxed);
+            // Only the cluster loop delivers replies and timeouts, so without it the request must not be queued.
             let wait =
                 if waker.is_some() && is_driven { wait_for_peers(WAIT, fleet.round_trip) } else { Duration::ZERO };
 
@@ -367,6 +375,7 @@ impl Caller {
     /// Returns whether settled usage leaves less than `needed` of a quota that could admit that much.
     fn lacks(&self, limited: &CallerQuota, needed: u64) -> bool {
         let (_, usage) = self.standing(limited, false);
+        // Reservations in flight may still be refunded, so they do not count as settled.
         needed <= limited.amount && usage.used.saturating_sub(usage.in_flight) > limited.amount - needed
     }
 
@@ -418,6 +427,7 @@ impl Caller {
         let now = self.of.inner.now_for_callers();
         let is_short = limited.table().is_some();
         let requested = claim.amount(limited.quota.unit());
+        // A request above the limit is rejected without asking any peer, so it shows nothing about the rights left.
         let was_exhausted = reason == RejectReason::Exhausted && requested <= limited.amount;
         let (standing, usage) = self.standing(limited, was_exhausted);
 
@@ -430,6 +440,7 @@ impl Caller {
         let denied = match reason {
             RejectReason::Exhausted if requested > standing.limit => Denied::TooLarge { standing, requested },
             RejectReason::Exhausted => {
+                // If the request fits beside the settled usage, refunds or transfers may make room within this window.
                 let settled = usage.used.saturating_sub(usage.in_flight).min(used);
                 let may_fit_soon = settled.saturating_add(requested.max(1)) <= standing.limit;
                 // Quota that no pod reports is in transit, unless a pod took it along. Then only the next window helps.
@@ -446,6 +457,7 @@ impl Caller {
                 // In a long window, refunds at the reachable pods may make room without the lost one.
                 let is_lost = (is_short || standing.spendable.saturating_add(usage.in_flight) < requested)
                     && self.of.inner.lock().ledger.fleet().has_lost_peer(now);
+                // A lost pod will not be back in a second, so name the longest delay that clients' SDKs still obey.
                 let retry_after = retry_after.min(if is_lost { MAX_OBEYED_DELAY } else { RETRY });
                 let why = match &limited.accounts {
                     Accounts::Short(_) => Obstacle::PeersSilent,
@@ -511,6 +523,7 @@ impl Future for Reserving<'_> {
     type Output = Result<Timestamp, RejectReason>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        // `parked` is the request's ticket while it is queued. Without one, this poll starts a try.
         let Some(ticket) = self.parked else {
             let now = self.caller.of.inner.now_for_callers();
             return match self.caller.reserve(self.limited(), self.table, self.claim, Some(cx.waker()), now) {
@@ -527,6 +540,7 @@ impl Future for Reserving<'_> {
         let decision = ready!(self.table.shard(self.caller.id).waiters.poll(ticket, cx.waker()));
         self.parked = None;
 
+        // `parked` is clear again, so polling starts a new try. Another replica may have become the primary by now.
         if decision == Err(RejectReason::Unanswered) && self.retries && self.has_time_for_retry() {
             return self.poll(cx);
         }
@@ -536,11 +550,13 @@ impl Future for Reserving<'_> {
 
 impl Drop for Reserving<'_> {
     fn drop(&mut self) {
+        // Only a request that was dropped while it was queued has anything to undo.
         let Some(ticket) = self.parked else { return };
 
         let mut shard = self.table.shard(self.caller.id);
         shard.accounts.cancel(self.caller.id, ticket);
         let decided = shard.waiters.remove(&ticket);
+        // The refund below locks this shard again.
         drop(shard);
 
         if let Some(Ok(())) = decided {

@@ -35,11 +35,13 @@ impl Caller {
 
     /// Charges the current windows as far as this replica's rights cover it, and passes the rest to `owe`.
     pub(crate) fn pay_or_owe(&self, claim: Claim, mut owe: impl FnMut(&Self, Quota, u64)) {
+        // Each quota gets its own handle, so that one with too few rights does not keep the others from being charged.
         for limited in self.of.limits.iter().filter(|limited| claim.amount(limited.quota.unit()) > 0) {
             let caller = single(self.id, &self.of, limited);
             let unit = limited.quota.unit();
             let amount = claim.amount(unit);
 
+            // `here` is the part of the amount that this replica can spend without asking a peer.
             let here = caller.standings().iter().fold(amount, |min, standing| min.min(standing.spendable));
             let paid = caller.try_acquire(Claim::NOTHING.with(unit, here)).map_or(0, |mut permit| {
                 // A started permit stays charged when it is dropped.
@@ -85,6 +87,7 @@ impl CallerPermit {
                 continue;
             }
 
+            // The reservation stays charged as it is, so only the excess remains to be paid.
             single(self.caller, &of, limited).pay_or_owe(Claim::NOTHING.with(unit, used - reserved), &mut owe);
         }
     }

@@ -49,6 +49,7 @@ impl StoredAccount {
     /// Replaces a charge, unless the window has ended.
     pub(crate) fn correct(&self, limiter: &Limiter, charged: u64, actual: u64) {
         let key = self.key();
+        // The amount was read from a file, so it may exceed what a quota allows.
         let limit = self.amount.min(Quota::MAX_AMOUNT);
 
         limiter.inner.with_core(|core, now| {
@@ -69,6 +70,7 @@ impl Voucher {
     /// Issues a voucher whose `id` is unique in the fleet.
     pub(crate) fn issue(limiter: &Limiter, id: u128, valid_for: Duration) -> Self {
         let start = limiter.now();
+        // All vouchers use one made-up limit, with the id as the caller. Charging 1 of its 2 units issues the voucher.
         let period = Period { limit: LimitId::of("\0voucher").bits(), unit: 0, start, end: start.plus(valid_for) };
         let account = StoredAccount::new(AccountKey { caller: [id as u64, (id >> 64) as u64], period }, 2);
         account.correct(limiter, 0, 1);
@@ -78,6 +80,7 @@ impl Voucher {
     /// Returns whether this process got the right, or `None` while the fleet cannot decide that.
     pub(crate) async fn redeem(&self, limiter: &Limiter) -> Option<bool> {
         let key = self.0.key();
+        // Issuing took the first of the account's two units, and redeeming takes the second.
         let limit = 2;
         if limiter.now() >= key.period.end {
             return Some(false);
@@ -93,9 +96,11 @@ impl Voucher {
             return Some(false);
         }
 
+        // This pod's share may be too small for the last unit, so it may have to borrow from a peer.
         if let Some(loan) = limiter.inner.reserve_long(Request { key, limit, cost: 1, may_wait: true }).ok()? {
             loan.await.ok()?;
         }
+        // The redemption must survive a crash of this pod, or another could redeem the voucher again.
         if let Some(backup) = limiter.inner.await_backup() {
             backup.await.ok()?;
         }

@@ -41,6 +41,7 @@ impl Caller {
     /// Returns the limit to reserve from. It has caller wallets from the handle's second request on.
     #[inline]
     pub(super) fn for_request(&self) -> &Arc<CallerLimit> {
+        // Wallets must be allocated, which would be wasted on a handle that serves only one request.
         if self.is_used.load(Ordering::Relaxed) {
             return self.ensure_wallets();
         }
@@ -163,6 +164,7 @@ impl Limiter {
         Callers::check(name, &quotas)?;
 
         let limit = LimitId::of(name);
+        // A slice is the fixed window in which a quota is counted. `check` has verified that each quota has one.
         let slices: Vec<Quota> = quotas.iter().filter_map(|quota| quota.for_callers()).collect();
         let limits = quotas.iter().zip(&slices).enumerate().filter_map(|(index, (quota, slice))| {
             let accounts = match LongQuota::new(limit, *slice, &slices[..index]) {
@@ -214,6 +216,7 @@ impl Callers {
             return Err(CallersError::Quotas(template));
         }
 
+        // Each quota is counted in fixed windows, its slices. Two with the same unit and slices would share one account.
         let mut tables = BTreeSet::new();
         for &quota in quotas {
             let Some(slice) = quota.for_callers() else { return Err(CallersError::Window { template, quota }) };
@@ -275,6 +278,7 @@ pub(in crate::limiter) fn caller_id<V: AsRef<[u8]>>(template: &str, values: impl
         text.add(value.as_ref());
     }
 
+    // The id is the first 128 bits of the hash. `usage.log` stores it, so it must not change between releases.
     let hash = text.hash();
     let (bits, _) = hash.as_bytes().split_first_chunk().expect("a hash has 32 bytes");
     CallerId::from_bits(u128::from_be_bytes(*bits))
@@ -291,6 +295,7 @@ struct IdHasher {
 }
 
 impl IdHasher {
+    /// Appends a value after its length: to the buffer while it fits, and from then on to the incremental hasher.
     #[inline]
     fn add(&mut self, part: &[u8]) {
         let length = (part.len() as u64).to_le_bytes();

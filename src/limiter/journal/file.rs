@@ -52,10 +52,13 @@ impl LogFile {
         Ok(new)
     }
 
+    /// Writes records after the last complete write, and opens the file if needed. A failure can leave a part of them
+    /// behind, which the next call removes.
     pub(super) fn append(&mut self, path: &Path, encoded: &Encoded) -> io::Result<()> {
         let file = match &self.file {
             Some(file) => file,
             None => {
+                // A log with earlier contents is not created again if it has been deleted, because it would lack them.
                 let is_new = self.bytes == 0;
                 self.file.insert(Arc::new(OpenOptions::new().write(true).create(is_new).truncate(false).open(path)?))
             }

@@ -74,6 +74,7 @@ impl Encoded {
         while let Some(length) = rest.first() {
             let (record, after) = rest.split_at(1 + usize::from(*length) + CHECKSUM_BYTES);
             let room = BLOCK_BYTES - (in_block + out.len()) % BLOCK_BYTES;
+            // A record never crosses the end of a block, so the rest of the block is filled with zeros.
             if record.len() > room {
                 out.resize(out.len() + room, 0);
             }
@@ -131,6 +132,7 @@ pub(super) fn read(mut file: impl Read, mut restore: impl FnMut(Record)) -> io::
             rest = after;
         }
 
+        // After the last intact record, only padding or a record cut short by the end of the file is expected.
         is_damaged |= !is_padding(rest) && !is_unfinished(rest, block.len());
         contents.damaged_blocks += u64::from(is_damaged);
         // A reader skips the rest of a damaged block, so new records must start in the next one.
@@ -140,6 +142,7 @@ pub(super) fn read(mut file: impl Read, mut restore: impl FnMut(Record)) -> io::
     Ok(contents)
 }
 
+/// Returns whether `bytes` can be the zeros that fill a block. Padding is always shorter than the record that did not fit.
 fn is_padding(bytes: &[u8]) -> bool {
     bytes.len() < MAX_RECORD_BYTES && bytes.iter().all(|byte| *byte == 0)
 }
@@ -163,6 +166,7 @@ fn decode_record(bytes: &[u8]) -> Option<(Record, &[u8])> {
         return None;
     }
 
+    // Skip the length byte. The module's comment has the layout of the row.
     let (words, rest) = covered[1..].split_first_chunk::<32>()?;
     let [low, high, limit, writer] = std::array::from_fn(|index| u64::from_le_bytes(words.as_chunks().0[index]));
     let (unit, mut rest) = rest.split_first()?;
@@ -174,5 +178,6 @@ fn decode_record(bytes: &[u8]) -> Option<(Record, &[u8])> {
     let end = Timestamp::from_unix_ms(start.wrapping_add(length));
     let start = Timestamp::from_unix_ms(start);
     let key = AccountKey { caller: [low, high], period: Period { limit, unit: *unit, start, end } };
+    // A row whose fields do not fill its length is invalid.
     rest.is_empty().then_some((Record { key, writer, charged, refunded }, after))
 }

@@ -54,8 +54,8 @@ impl Journal {
         let folder = std::path::absolute(folder).unwrap_or_else(|_| folder.to_owned());
         let path = folder.join(NAME);
 
-        // The seal records the log's identity after the last write, and the pod's share. The share is valid only if
-        // nothing has changed the log since.
+        // The seal is a second file. It records the log's identity after the last write, and the pod's share of the long
+        // windows. The share is valid only if nothing has changed the log since. An empty one means that there is none.
         let seal = Seal::read(&folder);
         let found = fs::metadata(&path).ok();
         let intact = seal.as_ref().zip(found.as_ref()).filter(|(seal, log)| seal.matches(log));
@@ -75,7 +75,8 @@ impl Journal {
             usage.restore_share(&[]);
         }
 
-        // An earlier release may have written to the log since it was sealed.
+        // `last_run` is how far time had certainly advanced in the previous run. It protects the rows against a clock
+        // that has jumped ahead since. An earlier release may have written to the log since it was sealed.
         let sealed_at = seal.as_ref().map(|seal| seal.time);
         let last_run = if intact.is_some() { sealed_at } else { sealed_at.max(latest_start) };
 

@@ -34,6 +34,8 @@ impl TrustedTime {
         Self { trusted: Reading { wall: stored, at: now }, candidate: Reading { wall, at: now } }
     }
 
+    /// Returns the trusted time: the trusted reading plus the time that has elapsed since, but never later than `wall`.
+    /// Once the candidate has passed its probation, it becomes the trusted reading.
     pub(super) fn advance(&mut self, wall: Timestamp, now: Instant) -> Timestamp {
         if now - self.candidate.at >= PROBATION {
             self.trusted = std::mem::replace(&mut self.candidate, Reading { wall, at: now });
@@ -53,6 +55,7 @@ pub(super) fn retained(folder: &Path, trusted: Timestamp, wall: Timestamp) -> io
     file::read(folder, |record| {
         let period = record.key.period;
         if (period.start..period.end).contains(&trusted) && period.expires() <= wall {
+            // The log can have several copies of a row. Its counters only grow, so the maximum is the latest.
             let row = rows.entry((record.key, record.writer)).or_insert(record);
             row.charged = row.charged.max(record.charged);
             row.refunded = row.refunded.max(record.refunded);

@@ -22,6 +22,7 @@ impl Core {
             usage.accounts() > 0 || !usage.stored_share().is_empty()
         };
 
+        // A barrier is a request that waits until its row is stored. The writer then skips its pause between appends.
         if is_due && usage.has_barriers() {
             writer.is_awaited.store(true, Ordering::Relaxed);
         }
@@ -63,6 +64,7 @@ impl Rows for Weak<Mutex<Core>> {
             return false;
         };
 
+        // Write without the limiter's lock. The requests are released even if the write fails, so that none is blocked.
         write(batch);
         let released = with_core(self, |core| {
             core.ledger.usage_mut().handle_logged(number);
@@ -78,7 +80,9 @@ impl Rows for Weak<Mutex<Core>> {
     fn write_all(&self, max: usize, write: &mut dyn FnMut(&[Record]) -> io::Result<()>) -> io::Result<()> {
         let mut last = None;
         loop {
+            // The lock is released between pieces, so each piece continues after the last row of the previous one.
             let records = with_core(self, |core| core.ledger.usage().records_after(last.as_ref(), max));
+            // If the limiter is gone, fail, so that an incomplete copy does not replace the log.
             let records = records.ok_or(io::ErrorKind::Interrupted)?;
             let Some(end) = records.last() else { return Ok(()) };
             last = Some(*end);

@@ -54,8 +54,8 @@ pub(in crate::limiter) struct Batch {
 
 /// The rows to store. Each method locks the limiter only briefly, and not while it runs `write`.
 pub(in crate::limiter) trait Rows: Send + Sync {
-    /// Passes up to `max` changed rows to `write`, then releases the requests that wait for them. Returns whether it
-    /// left some.
+    /// Passes the changed rows that requests depend on, and up to `max` others, to `write`. Then releases the requests
+    /// that wait for them. Returns whether it left some.
     fn write_changed(&self, max: usize, write: &mut dyn FnMut(Batch)) -> bool;
 
     /// Passes all rows to `write` in pieces of about `max`, until it fails.
@@ -155,11 +155,13 @@ impl Writer {
 
     /// Waits until all changed rows are written and synced, or until [`FLUSH_WITHIN`] has passed.
     pub(super) fn flush(&self) {
+        // Flushes are numbered. The appending thread handles this number first, and then the syncing thread.
         let mut control = lock(&self.control);
         control.requested += 1;
         let number = control.requested;
         self.has_rows.notify_one();
 
+        // A flush needs both threads. They start only when there is something to store.
         let is_pending = |control: &mut Control| control.is_running == [true; 2] && control.synced < number;
         let waited = self.progress.wait_timeout_while(control, FLUSH_WITHIN, is_pending);
         let (mut control, waited) = waited.ignore_poison();
@@ -171,6 +173,7 @@ impl Writer {
 
     /// Flushes and stops the threads. One that is stuck on the disk is left behind, and starts no other write.
     pub(super) fn close(&self) {
+        // The flush and the wait for the threads share one time limit.
         let deadline = Instant::now() + FLUSH_WITHIN;
         if self.is_closed() {
             return;
@@ -187,6 +190,7 @@ impl Writer {
         drop(self.progress.wait_timeout_while(control, left, |control| control.is_running != [false; 2]));
     }
 
+    /// Starts the threads that are not running. After a failure, `is_started` stays false, so the next wake-up tries again.
     fn start(self: &Arc<Self>, control: &mut Control) {
         for (role, name) in [(Role::Append, "quotum-log"), (Role::Sync, "quotum-log-sync")] {
             if control.is_running[role as usize] {
@@ -255,6 +259,7 @@ impl Writer {
                 return;
             }
 
+            // Clear the flags before taking rows, so that a row that changes during the write causes another round.
             control.is_urgent = false;
             self.is_awaited.store(false, Ordering::Relaxed);
             control.health.log_change();
@@ -263,6 +268,7 @@ impl Writer {
 
             while self.rows.write_changed(PIECE, &mut |batch| self.append(batch)) {}
 
+            // Every flush that was requested before this round now has its rows appended, and needs only a sync.
             let previous = std::mem::replace(&mut lock(&self.control).appended, requested);
             if previous < requested {
                 self.progress.notify_all();
@@ -285,7 +291,8 @@ impl Writer {
         self.append_to_next(Role::Append, &mut files, &encoded);
     }
 
-    /// Records the log's state after a write. A failure costs only the share at the next start.
+    /// Overwrites `usage.seal` with the log's identity and the pod's share, after a write to the log. A failure costs
+    /// only the share at the next start.
     fn seal(&self, role: Role, files: &mut Files, wall: Timestamp) {
         let time = files.time.advance(wall, Instant::now());
         // After a failure the log lacks rows, so its seal is removed.
@@ -318,6 +325,7 @@ impl Writer {
         let mut retry_delay = SYNC_EVERY;
 
         loop {
+            // `appended` and `synced` are numbers of flushes. They differ while a flush waits for this thread.
             let is_idle = |control: &mut Control| !control.is_closed && control.synced == control.appended;
             let waited = self.progress.wait_timeout_while(lock(&self.control), SYNC_EVERY, is_idle);
             let (mut control, _) = waited.ignore_poison();
@@ -333,6 +341,7 @@ impl Writer {
             self.sync(&mut state);
 
             let has_failed = lock(&self.control).health.has_failed();
+            // After a failed write or damage, the file lacks rows, and only a rewrite from memory restores them.
             let needs_repair = has_failed || state.is_damaged;
             // A flush needs every row on disk, so it repairs the file without a backoff. It skips compaction.
             let is_due = if is_flushing {
@@ -355,6 +364,7 @@ impl Writer {
                 }
             }
 
+            // The flush ends even after a failure, because a failing disk must not block its caller.
             self.finish_flush(appended);
         }
     }
@@ -385,6 +395,7 @@ impl Writer {
         bytes > MIN_COMPACTED_BYTES && records > self.rows.count().saturating_add(state.retained).saturating_mul(2)
     }
 
+    /// Syncs the log if it has been appended to since the last sync. A failure is recorded in the status.
     fn sync(&self, state: &mut SyncState) {
         let mut files = self.files();
         let is_unsynced = std::mem::take(&mut files.current.is_unsynced);
@@ -392,13 +403,16 @@ impl Writer {
             return;
         }
         let Some(file) = files.current.file.clone() else { return };
+        // Release the lock, so that a slow sync delays no append.
         drop(files);
 
         let synced = self.on_disk(Role::Sync, || {
             file.sync_data()?;
+            // Writes to a deleted file succeed, but no restart could read them.
             if file.metadata()?.nlink() == 0 {
                 return Err(io::Error::other("it was deleted"));
             }
+            // The first write may have created the file, so its directory is synced once too.
             if state.is_folder_synced { Ok(()) } else { file::sync_folder(&self.folder) }
         });
 
@@ -419,6 +433,7 @@ impl Writer {
 
         let wall = self.rows.time();
         let mut files = self.files();
+        // Taking `next` ends the appends to both files. It holds an error if one of them has failed meanwhile.
         let next = files.next.take().unwrap_or_else(|| Err(io::ErrorKind::NotFound.into()));
 
         match replaced.and(next) {
@@ -449,6 +464,7 @@ impl Writer {
     fn write_replacement(&self, state: &mut SyncState) -> io::Result<()> {
         let next = self.on_disk(Role::Sync, || LogFile::create(&self.folder.join(NEW_NAME)))?;
         let file = next.file.clone();
+        // From here on, changed rows go to both files. So the replacement misses no row that changes during the copy.
         self.files().next = Some(Ok(next));
 
         // A failed append by either thread leaves its error in `next`, and that ends the rewrite.

@@ -23,14 +23,17 @@ impl Fleet {
 
         let skew_ms = (contact.sent_at.unix_ms() as i64).saturating_sub(self.time.clock.unix_ms() as i64);
         let last = self.time.now;
+        // A frame with about the same skew continues the series, which counts as evidence once it has lasted.
         let series = self.clocks.dropped.get(&addr).filter(|dropped| rule::agree(dropped.skew_ms, skew_ms));
         let first = series.map_or(last, |dropped| dropped.first);
         self.clocks.dropped.insert(addr, super::Dropped { skew_ms, first, last });
     }
 
-    /// Compares this replica's time and clock with those of its peers, at every tick.
+    /// Compares this replica's time and clock with those of its peers, at every tick. The result decides whether it
+    /// takes shares, whether it is ready, and whether it follows a step of its machine's clock.
     pub(crate) fn review_clocks(&mut self) {
         let Self { clocks, roster, peers, time, .. } = self;
+        // Dropped frames stop being evidence when they are old, or when a frame from their address is accepted.
         clocks.dropped.retain(|addr, dropped| {
             let is_accepted =
                 roster.peers().any(|(id, endpoint)| endpoint.addr == *addr && peers.was_seen_recently(id, *time));
@@ -42,10 +45,12 @@ impl Fleet {
         let is_in_doubt = from_median.as_ref().is_some_and(is_large) || !clocks.dropped.is_empty();
         let step_ms = clocks.step_ms;
 
+        // The comparison with all members is needed only if a time may be wrong, or if this clock has stepped.
         let mut from_majority = None;
         let mut support = None;
         if is_in_doubt || step_ms != 0 {
             let heard = self.heard_clocks();
+            // Silent members count as peers, and so do listed addresses that are heard but are not members.
             let peers = heard.len().max(self.roster.peers().count());
             let offset = rule::offset_from_majority(&heard, peers);
             from_majority = (is_in_doubt && is_large(&offset)).then_some(offset);
@@ -69,6 +74,7 @@ impl Fleet {
             }
         }
 
+        // A dropped frame shows only its sender's time, so that sender is assumed to have no pending step.
         for addr in self.clocks.dropped.keys() {
             if let Some(skew) = self.clocks.dropped_skew_ms(*addr) {
                 heard.insert(*addr, PeerClock { skew, step: 0 });
@@ -92,6 +98,7 @@ impl Fleet {
             }
         }
 
+        // Members and awaited addresses are reported elsewhere, where `explain_skew` adds the clock as the cause.
         for addr in self.clocks.dropped.keys().filter(|addr| self.clocks.dropped_skew_ms(**addr).is_some()) {
             let mut known = self.roster.peers().map(|(_, endpoint)| endpoint.addr).chain(self.roster.unresolved());
             if !known.any(|address| address == *addr) {
@@ -118,6 +125,7 @@ impl Fleet {
     }
 }
 
+/// Describes a step of a machine's clock that its pod has not followed.
 fn ignored_step(id: ReplicaId, pod: &str, step_ms: i64) -> Blocked {
     let direction = if step_ms > 0 { "ahead" } else { "back" };
     let if_right = if rule::can_follow(step_ms) {

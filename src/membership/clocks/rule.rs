@@ -47,6 +47,7 @@ impl Timekeeper {
 
     /// Takes a reading, and the peers' view of the step at the previous one. Returns the time.
     pub(crate) fn advance(&mut self, reading: Reading, support: Option<Support>) -> i64 {
+        // The step is the clock minus the time. If it has changed, `support` judged another step and is ignored.
         let step = reading.clock - reading.uptime - self.base;
         if !agree(step, self.step) {
             self.handle_step(step, reading.uptime);
@@ -77,6 +78,7 @@ impl Timekeeper {
             return;
         }
 
+        // Extend the probation so that at least `SETTLING_MS` of it remains, as far as the cap on extensions allows.
         let end = self.probation_end.max(uptime);
         let added = (uptime + SETTLING_MS - end).clamp(0, PROBATION_MS - self.extension);
         self.probation_end = end + added;
@@ -142,6 +144,7 @@ pub(crate) enum Support {
 pub(super) fn support(step: i64, heard: &[PeerClock], peers: usize) -> Support {
     // After a small step, an offset can be within the tolerance of both the old and the new time. The nearer counts.
     let is_new = |offset: i64| agree(offset, step) && offset.abs_diff(step) < offset.unsigned_abs();
+    // `skew` is the offset of a peer's time, and `skew + step` that of its clock. A peer opposes if neither is new.
     let using = heard.iter().filter(|peer| is_new(peer.skew)).count();
     if using * 2 > peers {
         Support::Majority
@@ -161,5 +164,6 @@ pub(super) fn offset_from_majority(heard: &[PeerClock], peers: usize) -> i64 {
     // This replica and the members that are not heard count as having our time.
     skews.resize(peers + 1, 0);
     skews.sort_unstable();
+    // These are the lower and the upper median. A time between them is not outvoted.
     0.clamp(skews[peers / 2], skews[peers.div_ceil(2)]).saturating_neg()
 }

@@ -52,6 +52,7 @@ impl Roster {
         let Some(entry) = self.members.get_mut(&absence.replica) else { return };
         let overlaps = entry.missing_since().is_some_and(|own| absence.since < own && own <= absence.until);
         if overlaps && entry.echo == Timestamp::ZERO {
+            // `last_seen` began when we first learned of the replica, and would otherwise hold the timer back.
             entry.absent_since = Some(absence.since);
             entry.last_seen = absence.since;
             entry.awaited_since = entry.awaited_since.min(absence.since);
@@ -72,6 +73,7 @@ impl Roster {
         let latest_predecessor = self.me.started().plus(EPSILON * 2);
         for (id, entry) in &mut self.members {
             let address = entry.endpoint.addr;
+            // A listed address does not show that a replica runs, if this process or a peer has taken that address.
             let by_me = self.endpoint.exclusive && address == self.endpoint.addr && id.started() <= latest_predecessor;
             let by_peer = held.get(&address).is_some_and(|(at, holder)| holder != id && *at > entry.last_seen);
             let is_absent = !addresses.contains(&address) || (entry.endpoint.exclusive && (by_me || by_peer));

@@ -25,6 +25,7 @@ impl Roster {
             && self.has_looked()
             && !self.members.values().any(|entry| entry.grants_lease);
 
+        // `announced_gone` is kept only for a sponsor, where it decides whether this replica must join again.
         let entry = |entry: &Entry| Entry {
             // A peer's acknowledgement of our join no longer matters once we have joined and all awaited replies have
             // arrived.

@@ -36,6 +36,7 @@ impl Roster {
         }
 
         let address: SocketAddr = target.parse().map_err(|_| ForgetError::NotATarget(target.to_owned()))?;
+        // The address is either still awaited, or has been written off and is only still contacted.
         if !self.dismiss(address, now) && !self.silence.written_off.remove(&address) {
             return Err(ForgetError::Unknown(target.to_owned()));
         }
@@ -45,6 +46,7 @@ impl Roster {
     /// Handles the platform's report that a process has ended. A report about this replica is ignored, since it is
     /// evidently running. Only a peer can declare it gone.
     pub fn handle_gone(&mut self, gone: &Gone, now: Timestamp) {
+        // A process that has just ended may already have taken shares of the windows before this time.
         let at = safe_floor(now);
         match gone {
             Gone::Replica(id) => self.declare_gone(*id, at, Proof::Platform),
@@ -75,6 +77,7 @@ impl Roster {
                 self.notes.push(RosterNote::Gone { replica: id, proof });
             }
             entry.gone = Some(at);
+            // A skipped member stays skipped in its remaining windows, which are those before `at`.
             entry.watch.end(at);
             self.latest_gone = self.latest_gone.max(at);
             self.member_changed(id);
@@ -148,6 +151,8 @@ impl Roster {
     /// Handles a peer's reply to our query whether it still counts this replica as a member. `mine` is our entry in
     /// that peer's roster.
     pub(super) fn handle_probe_reply(&mut self, mine: &Member, now: Timestamp) {
+        // Only a reply that acknowledges the probe's revision is recent enough. One that has this replica as gone is
+        // handled by `merge_member`.
         if self.probe_revision.is_none_or(|asked| mine.seen < asked) || mine.gone.is_some() {
             return;
         }
@@ -175,6 +180,7 @@ impl Roster {
             if self.own_gone.is_none() {
                 self.notes.push(RosterNote::DeclaredGone);
                 // A dead replica gets no notice of the windows that it was skipped in, so assume the earliest possible.
+                // `reclaim` skips a member for `absent_for` before it declares it dead, and `failover` for any time.
                 let skipped_since = match self.lost_pods() {
                     LostPods::Keep => None,
                     LostPods::Reclaim => Some(gone.minus(self.settings.absent_for).minus(MAX_LEAD + EPSILON * 2)),
@@ -224,6 +230,7 @@ impl Roster {
     /// Removes the departed replicas and dismissed addresses that no window of up to `longest` still needs. Raises the
     /// watermark past the removed replicas, so that a peer's stale roster does not add them again.
     pub(crate) fn forget_gone(&mut self, longest: Duration, now: Timestamp) {
+        // A dismissed address counts in the windows that start before its `gone`, so it stays until those have ended.
         self.placeholders.retain(|_, placeholder| placeholder.gone.is_none_or(|gone| gone.plus(longest) > now));
         let keep = longest + REMEMBER_GONE;
         self.silence.reclaimed.forget_before(now.minus(keep));

@@ -50,6 +50,7 @@ impl Seat {
             return 0;
         }
 
+        // This repeats the departed replica's own calculation: its rank for this caller among the members it counted.
         let own_key = sort_key(self.replica, caller);
         let is_member = |other: &&Counted| other.from <= start && start < other.until && !has_left(other.replica);
         let mut others = 0;

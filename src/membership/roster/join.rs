@@ -49,6 +49,8 @@ impl Roster {
     /// Returns the problems that keep this replica from taking its full share, each with its fix.
     pub fn blocked(&self) -> Vec<Blocked> {
         let mut blocked = Vec::new();
+        // With several DNS names, an empty one can hold up the lookup. A replica that has joined through a running
+        // member is not blocked by that.
         if let Some(awaited) = self.awaited_name() {
             if self.first.is_none() {
                 blocked.push(awaited);
@@ -63,6 +65,7 @@ impl Roster {
             });
         }
 
+        // An address is occupied if a live replica is known there. The two are one pod, so it is not reported twice.
         for address in self.unresolved().filter(|address| !self.placeholders[address].is_occupied) {
             blocked.push(Blocked {
                 who: address.to_string(),
@@ -83,6 +86,7 @@ impl Roster {
         }
 
         for (id, entry) in &self.members {
+            // After the join, a missing acknowledgement matters only if this replica gave up waiting for it.
             let waits = self.first.is_none() || self.given_up_ids.contains(id);
             if waits && entry.ack.is_none() && entry.gone.is_none() {
                 blocked.push(Blocked {
@@ -171,6 +175,7 @@ impl Roster {
             // To join, this replica needs a discovery response from after it registered. One that lacks its own address
             // may be older and miss other new replicas, so it does not count.
             self.note_once(RosterNote::NotListed);
+            // A stale response still names older pods, through which this replica may join before it is listed.
             if self.settings.directory == Directory::Name && !self.has_looked() {
                 self.record_stale_listing(addresses, now);
                 if absence_counts {
@@ -186,6 +191,7 @@ impl Roster {
             self.confirm(now, now);
         }
 
+        // The empty DNS name of another site may hide running pods, so this response counts as stale too.
         if self.awaits_name(now) {
             let others = addresses - &BTreeSet::from([self.endpoint.addr]);
             return self.record_stale_listing(&others, now);
@@ -194,16 +200,19 @@ impl Roster {
         self.listed = addresses.clone();
         if self.first_lookup.is_none() {
             self.first_lookup = Some(now);
+            // A replica that this lookup omits was dead by now, but may have taken shares of windows before the floor.
             if self.first.is_none() {
                 self.floor = safe_floor(now);
                 self.changed();
             }
         }
 
+        // Listed addresses are awaited only before the join. Later newcomers introduce themselves.
         if self.first.is_none() || self.withdraw_join_if_outdated(addresses, now) {
             self.expect_listed(addresses, now);
         }
 
+        // A static list never changes, so only DNS can show that a pod has ended.
         if self.settings.directory == Directory::Name {
             self.dismiss_departed(addresses, now);
             if absence_counts {
@@ -221,6 +230,7 @@ impl Roster {
             self.silence.stale_runs_until.insert(address, now.plus(self.settings.patience));
         }
 
+        // `runs_until` also keeps the pod at that address from being treated as silent, and so from being skipped.
         let there =
             self.members.values_mut().filter(|entry| entry.endpoint.addr == address).map(|entry| &mut entry.watch);
         for watch in there.chain(self.placeholders.get_mut(&address).map(|placeholder| &mut placeholder.watch)) {
@@ -255,6 +265,7 @@ impl Roster {
     /// have started since (docs/internals/algorithm.md#repeated-lookups).
     fn withdraw_join_if_outdated(&mut self, addresses: &BTreeSet<SocketAddr>, now: Timestamp) -> bool {
         let Some(first) = self.first else { return false };
+        // Taking a share of the first window also makes the join final, even before that window starts.
         let has_begun = now >= first || self.max_start >= Some(first);
         if self.settings.directory != Directory::Name || has_begun || self.retired {
             return false;
@@ -268,6 +279,7 @@ impl Roster {
             return false;
         }
 
+        // Peers have stopped counting this replica before `first`, so the next join must not begin earlier.
         self.min_first = first;
         self.first = None;
         self.changed();
@@ -284,6 +296,7 @@ impl Roster {
 
         for address in addresses {
             if *address != self.endpoint.addr && !answered.contains(address) && self.placeholders.len() < MAX_MEMBERS {
+                // An address from a stale response has been contacted since then, and that time counts as waiting.
                 let asked = if has_reply { self.stale.get(address).copied().unwrap_or(now) } else { now };
                 let runs_until = self.silence.stale_runs_until.remove(address).unwrap_or_default();
                 self.placeholders.entry(*address).or_insert(Placeholder {
@@ -308,6 +321,7 @@ impl Roster {
         let left: Vec<SocketAddr> = self
             .unresolved()
             .filter(|address| {
+                // If no replica is known at the address, discovery is the only source, so the address stays.
                 let mut there = self.members.values().filter(|entry| entry.endpoint.addr == *address).peekable();
                 !addresses.contains(address) && there.peek().is_some() && there.all(|entry| entry.gone.is_some())
             })
@@ -324,6 +338,7 @@ impl Roster {
             return;
         }
         let (Some(first_lookup), Some(entry)) = (self.first_lookup, self.members.get_mut(&id)) else { return };
+        // The replica must have named this address itself, and have echoed a frame that we sent after the lookup.
         if entry.self_described
             && entry.alive_after_lookup
             && let Some(mut placeholder) = self.placeholders.remove(&entry.endpoint.addr)
@@ -343,6 +358,7 @@ impl Roster {
                 self.floor = self.floor.max(entry.floor);
             }
 
+            // If this replica gave up on the address, it now waits for an acknowledgement from that replica instead.
             if let Some(index) = self.given_up_addresses.iter().position(|silent| *silent == entry.endpoint.addr) {
                 self.given_up_addresses.swap_remove(index);
                 self.given_up_ids.push(id);
@@ -365,6 +381,8 @@ impl Roster {
         let RosterSettings { on_silence, patience, .. } = self.settings;
         // With `on_silence: closed`, the wait for a reply never times out.
         let waits = |asked: Timestamp| on_silence != OnSilence::FairShare || now.since(asked) < patience;
+        // `missing` are the known replicas that have not acknowledged this one. The wait for one also ends if the rest
+        // of the fleet has not heard it for long enough, which `is_overdue` checks.
         let missing = self.members.iter().filter(|(_, entry)| entry.ack.is_none() && entry.gone.is_none());
         if missing.clone().any(|(_, entry)| waits(entry.awaited_since) && !self.is_overdue(&entry.watch, now)) {
             return;
@@ -376,7 +394,10 @@ impl Roster {
             return;
         }
 
+        // `silent` are the listed addresses that have not replied. With a sponsor, one needs no reply of its own if
+        // each replica known there is gone or is awaited under its id.
         let silent = || self.unresolved().filter(|address| sponsored.is_none() || !self.explains(*address));
+        // A static list that omits a running replica may omit others too, so it delays the join like a silent peer.
         let is_list_complete = self.unlisted().is_empty();
         let is_awaited =
             |placeholder: &Placeholder| waits(placeholder.awaited_since) && !self.is_overdue(&placeholder.watch, now);
@@ -387,6 +408,7 @@ impl Roster {
         }
 
         let missing: Vec<ReplicaId> = missing.map(|(id, _)| *id).collect();
+        // In a cut-off site, a rollout may have replaced a missing replica by a silent address. They count as one pod.
         let replacements = self.replacements_of(&missing, now);
         let silent: Vec<SocketAddr> = silent().filter(|address| !replacements.contains(address)).collect();
         for address in replacements {
@@ -394,6 +416,7 @@ impl Roster {
         }
 
         let earliest = if missing.is_empty() && silent.is_empty() && is_list_complete {
+            // No replica is known to have ended, so `first_window: admit` allows shares of the running windows.
             if self.is_cold_start() {
                 self.floor = running;
             }
@@ -407,6 +430,7 @@ impl Roster {
             // because an unreachable replica may have taken shares and died at any moment since we started (scenario J2
             // in docs/internals/algorithm.md section 7).
             self.floor = self.floor.max(safe_floor(now));
+            // The log leaves out skipped members, because the skip has its own log line.
             let ids = missing.iter().filter(|id| !self.members[id].watch.is_skipped()).map(ToString::to_string);
             let addresses = silent.iter().filter(|address| !self.placeholders[address].watch.is_skipped());
             let names: Vec<String> = ids.chain(addresses.map(ToString::to_string)).collect();
@@ -421,6 +445,7 @@ impl Roster {
 
         // Dismissed addresses still count in the windows before their `gone` time, and silent ones until they reply.
         self.placeholders.retain(|address, placeholder| placeholder.gone.is_some() || silent.contains(address));
+        // Acknowledgements, departures and a state file can each rule out further windows.
         let first = earliest.max(self.known_frozen());
         self.first = Some(first);
         self.begin_lease();
@@ -470,6 +495,7 @@ impl Roster {
         let first = self.first.unwrap_or_default();
         self.given_up_ids.retain(|id| {
             let Some(entry) = members.get(id) else { return false };
+            // A peer stays on the list until it has acknowledged this replica or is gone.
             let Some(counts_me) = entry.ack.or(entry.gone) else { return true };
 
             // Keep rounding our share down until this peer counts us as a member, and also until `floor`, the
@@ -497,6 +523,7 @@ impl Roster {
         }
 
         // A new replica begins no earlier than the sender counts it. Counting it in earlier windows would leave a
+        // share unused. The sender may have learned of it late, so the delay ends at the floor with which it started.
         // share unused.
         member.counts.min(safe_floor(member.id.started()))
     }

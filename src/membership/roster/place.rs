@@ -61,6 +61,8 @@ impl Roster {
     /// entitled to a share. Unlike [`Roster::freeze`], this does not make the window's members final.
     pub(crate) fn place(&self, key: &Key, window: Window, now: Timestamp) -> Option<Place> {
         let start = window.start();
+        // A replica takes no share outside its membership, beyond its sponsors' lease, on a wrong clock, or while it
+        // is fenced because peers may declare it dead.
         let entitled = self.first.is_some_and(|first| start >= first)
             && self.own_gone.is_none_or(|gone| start < gone)
             && start <= self.lease()
@@ -70,6 +72,7 @@ impl Roster {
             return None;
         }
 
+        // The rank is the number of members whose hash for this window is lower. Ids break ties.
         let mine = order(hash_of(self.me), key, window);
         let mut replicas = 1;
         let mut rank = 0;
@@ -81,6 +84,7 @@ impl Roster {
                 rank += u64::from(theirs < mine) + u64::from(theirs == mine && *id < self.me);
             }
         }
+        // A listed address that has not replied may hold a share too.
         replicas += self.sharing_addresses_in(start);
 
         // A member that has not replied may not count this replica, so the two could both claim the remainder. Without
@@ -111,12 +115,14 @@ impl Roster {
         let others =
             self.members.values().filter(|entry| entry.counts_in(start) && !entry.watch.skipped.contains(start));
         let members = others.count() + self.unknown_in(start).count() + usize::from(is_entitled(&self.me));
+        // Replicas that are assumed to resume need not be members, so the divisor is raised to keep the result within 1.
         entitled as f64 / members.max(entitled).max(1) as f64
     }
 
     /// Estimates the share of `amount` that each replica, including this one, is entitled to in a window.
     pub(crate) fn estimate_shares(&self, key: &Key, window: Window, amount: u64) -> BTreeMap<ReplicaId, u64> {
         let start = window.start();
+        // `members` has no entry for this replica, so the fallback is its own first window.
         let first = |id: &ReplicaId| self.members.get(id).map_or(self.first, |entry| entry.first);
         let is_entitled = |id: &ReplicaId| first(id).is_some_and(|first| first <= start);
 
@@ -130,6 +136,7 @@ impl Roster {
 
         let replicas = ranked.len() as u64 + self.sharing_addresses_in(start);
         let shares = ranked.iter().zip(0..).map(|((_, id), rank)| (*id, share_by_rank(amount, replicas, rank)));
+        // A member that is counted but had not joined by then lowers the others' shares, and takes none itself.
         shares.filter(|(id, _)| is_entitled(id)).collect()
     }
 

@@ -209,6 +209,7 @@ impl Blocked {
         directory: Directory,
     ) -> Self {
         // `unheard` is the time since its last frame, and `unechoed` the age of our latest frame that it has confirmed.
+        // Gossip works in one direction only if a frame has arrived within the last second, and the echo is older.
         let what = if unheard >= unechoed.min(Duration::from_secs(1)) {
             format!("has not been heard for {} s", unheard.as_secs())
         } else {
@@ -236,7 +237,8 @@ impl Blocked {
         }
     }
 
-    /// Extends the description of a silent pod by what `lost_pods` does about it. `dead_in` is set if it is skipped.
+    /// Extends the description of a silent pod by what `lost_pods` does about it. `dead_in` is set if it is skipped,
+    /// and is then the time until `reclaim` declares it dead.
     pub(crate) fn add_lost_pods(&mut self, lost_pods: LostPods, has_sites: bool, dead_in: Option<Duration>) {
         let Some(dead_in) = dead_in else {
             let advice = match lost_pods {

@@ -74,6 +74,7 @@ impl Roster {
             return self.message();
         }
         let Some((to, entry)) = to.and_then(|to| self.members.get_key_value(&to)) else {
+            // Revision 0 marks an excerpt, which the receiver does not count as any revision of the roster.
             return self.build_message(0, Vec::new());
         };
 
@@ -83,6 +84,7 @@ impl Roster {
         let revision = self.revision_after(*to, entry, max);
         *budget -= members.len();
 
+        // The receiver's own entry acknowledges its join, so it is always included and is exempt from the budget.
         members.push(self.ack_entry(*to, entry, revision));
         members.sort_unstable_by_key(|member| member.id);
         self.build_message(revision, members)
@@ -132,6 +134,7 @@ impl Roster {
             Some(_) => !entry.announced_gone,
             None => self.owes_ack(**id),
         });
+        // Revision 0 marks an excerpt, which the receivers do not count as any revision of the roster.
         let members = waiting.take(max).map(|(id, entry)| self.ack_entry(*id, entry, 0)).collect();
         self.build_message(0, members)
     }
@@ -143,10 +146,12 @@ impl Roster {
             return None;
         }
 
+        // A replica that left without a share has a `gone` of zero, so its start time counts if that is later.
         let lately = |(id, gone): &(ReplicaId, Option<Timestamp>)| {
             gone.is_none_or(|gone| gone.max(id.started()) >= self.digest_cutoff)
         };
         let everybody = self.members.iter().map(|(id, entry)| (*id, entry.gone)).chain([(self.me, self.own_gone)]);
+        // The cached digest is cleared on every change. XOR makes it independent of the order of the members.
         let digest = self.digest.unwrap_or_else(|| {
             everybody.filter(lately).fold(0, |digest, (id, gone)| {
                 let mut hash = StableHash::new();
@@ -218,6 +223,8 @@ impl Roster {
     /// Builds a message from `members`, which must be sorted by id, plus this replica's own entry. A `revision` of 0 is
     /// for an excerpt, which the receiver merges without counting any revision as read.
     fn build_message(&self, revision: u64, mut members: Vec<Member>) -> Arc<RosterMessage> {
+        // In the sender's own entry, `counts` is its first window, or zero before it has joined. If it took a share
+        // under an earlier join, peers must keep counting it from that join's window, `held_from`.
         let me = Member {
             id: self.me,
             slot: self.endpoint.clone(),

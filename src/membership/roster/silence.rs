@@ -18,6 +18,7 @@ impl Roster {
     pub(crate) fn watch_members(&mut self, interval: Duration, next_start: impl Fn() -> Timestamp, now: Timestamp) {
         self.silence.interval = interval;
         self.silence.ticks += 1;
+        // A joining replica that waits any longer would get a floor after the next window's start, and lose that share.
         self.silence.is_window_near =
             self.first.is_none() && next_start() <= safe_floor(now).plus(self.silence.own_wait());
         for (_, watch) in self.watches_mut() {
@@ -28,6 +29,7 @@ impl Roster {
         self.reclaim(now);
         self.follow_occupants(now);
 
+        // A written-off address needs no more greetings once it is unlisted, or once a live replica is known there.
         let mut written_off = std::mem::take(&mut self.silence.written_off);
         written_off.retain(|address| self.listed.contains(address) && self.occupant(*address).is_none());
         self.silence.written_off = written_off;
@@ -56,6 +58,7 @@ impl Roster {
 
     /// Asks the next peer in turn about the members that this replica does not hear, if the reply could matter.
     fn query(&self) -> Option<(Target, SilenceMessage)> {
+        // With `keep` nobody is skipped, and with `closed` the join never gives up, so a reply could change nothing.
         let waits_for_all = self.first.is_none() && self.settings.on_silence == OnSilence::Closed;
         if self.silence.lost_pods == LostPods::Keep && waits_for_all {
             return None;
@@ -80,6 +83,7 @@ impl Roster {
         message: SilenceMessage,
         now: Timestamp,
     ) -> Option<SilenceMessage> {
+        // Messages from replicas that are not on the roster are ignored.
         let sender = self.members.get_mut(&from)?;
         match message {
             SilenceMessage::Query(subjects) => {
@@ -108,6 +112,7 @@ impl Roster {
         let watch = match subject {
             Subject::Replica(id) => &self.members.get(&id).filter(|entry| entry.gone.is_none())?.watch,
             Subject::Address(address) if address == self.endpoint.addr || self.occupant(address).is_some() => {
+                // A live replica is known at this address, so the peer must not write it off.
                 return None;
             }
             Subject::Address(address) => {
@@ -139,7 +144,8 @@ impl Roster {
 
     /// Returns whether joining need not wait any longer for a member, although this replica's own `patience` remains.
     pub(super) fn is_overdue(&self, watch: &Watch, now: Timestamp) -> bool {
-        // A fleet whose last pod is merely slow to start can still spend the running window, so it waits while it can.
+        // A skipped member is not waited for, except at a cold start, where no peer has joined. A fleet whose last pod
+        // is merely slow to start can still spend the running window, so it waits while it can.
         let may_be_cold = || {
             self.settings.first_window == FirstWindow::Admit && self.members.values().all(|entry| entry.first.is_none())
         };
@@ -162,6 +168,7 @@ impl Roster {
 
     /// Returns the longest time for which a member has not replied to this replica, whoever else hears it.
     pub(crate) fn longest_outage(&self, now: Timestamp) -> Duration {
+        // An address has never replied, so its outage counts from when it was first contacted.
         let replied = |subject| match subject {
             Subject::Replica(id) => self.members[&id].echo,
             Subject::Address(_) => Timestamp::ZERO,
@@ -175,6 +182,7 @@ impl Roster {
     /// Returns whether any replica has heard a member just now, and well after this one last did at `own`.
     pub(crate) fn is_heard_after(&self, id: ReplicaId, own: Timestamp, now: Timestamp) -> bool {
         let heard = self.members.get(&id).filter(|entry| entry.gone.is_none()).map(|entry| entry.watch.seen.heard);
+        // `heard` may come from a peer's clock, so both comparisons allow for `EPSILON`.
         heard.is_some_and(|heard| heard > own.plus(EPSILON) && now.since(heard) < self.silence.own_wait() + EPSILON)
     }
 
@@ -195,6 +203,8 @@ impl Roster {
             let was_occupied = placeholder.is_occupied;
             placeholder.is_occupied = watch.is_some();
 
+            // The *occupant* is the newest replica at the address that is not gone. Before the join, its end does not
+            // dismiss the address, because the listed process may be a later one.
             match watch {
                 Some(watch) => placeholder.watch = watch,
                 None if was_occupied && self.first.is_some() => self.write_off(address, now),

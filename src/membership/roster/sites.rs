@@ -44,6 +44,7 @@ impl Roster {
             let silent: BTreeSet<SocketAddr> =
                 self.silent_sites(now).flat_map(|site| &site.addresses).copied().collect();
             let is_fresh = listed.contains(&self.endpoint.addr);
+            // Only a fresh answer shows absence, and only for an address that is known to be in a site that replies.
             let is_absent = |address: &SocketAddr| {
                 is_fresh && !listed.contains(address) && !silent.contains(address) && self.is_placed(*address)
             };
@@ -77,7 +78,8 @@ impl Roster {
         (!pairs.is_empty()).then_some((Target::Everyone, SilenceMessage::Unlisted(pairs)))
     }
 
-    /// Handles a peer's [`Roster::unlisted_notice`].
+    /// Handles a peer's [`Roster::unlisted_notice`]. Each pair is an absent member and an address in the same site. A
+    /// member whose site is not known yet is added to the site of that address.
     pub(super) fn place_unlisted(&mut self, pairs: &[[Subject; 2]]) {
         for pair in pairs {
             if let [Subject::Replica(id), Subject::Address(neighbour)] = pair
@@ -101,6 +103,7 @@ impl Roster {
         self.silent_sites(now).next().is_none()
     }
 
+    /// Returns the sites whose name lists neither this replica nor one that has recently echoed its frames.
     fn silent_sites(&self, now: Timestamp) -> impl Iterator<Item = &Site> {
         let replies = move |entry: &Entry| now.since(entry.echo) < self.silence.own_wait();
         self.sites
@@ -132,7 +135,7 @@ impl Roster {
             return false;
         }
 
-        // DNS lists a pod for a while after it has left.
+        // DNS lists a pod for a while after it has left, so an address at which all known replicas are gone has no vote.
         let pods = self.sites.own.iter().filter(|address| {
             **address == self.endpoint.addr || self.occupant(**address).is_some() || !self.has_known(**address)
         });
@@ -156,6 +159,7 @@ impl Roster {
 
     /// Describes the empty name that a new replica waits for, once its own name lists it.
     pub(super) fn awaited_name(&self) -> Option<Blocked> {
+        // `sites.own` is empty until some name lists this replica.
         if self.has_looked() || self.sites.own.is_empty() {
             return None;
         }

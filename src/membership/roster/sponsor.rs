@@ -52,6 +52,7 @@ impl Roster {
         if seeks_sponsor {
             awaited.extend(self.unknown_stale());
         }
+        // Addresses that no longer count are still contacted now and then, because a pod may be running there.
         awaited.extend(self.written_off_due());
         awaited
     }
@@ -60,6 +61,7 @@ impl Roster {
     /// sends its member list to them. A process at such an address then learns of this replica even if its own DNS
     /// response is stale, and mismatched gossip keys are detected.
     pub(crate) fn unknown_listed(&self, listed: &[SocketAddr]) -> Vec<SocketAddr> {
+        // A static list is never stale, and a replica that is still joining already contacts the listed addresses.
         if self.settings.directory != Directory::Name || self.first.is_none() || self.own_gone.is_some() {
             return Vec::new();
         }
@@ -134,6 +136,7 @@ impl Roster {
         let stale = std::mem::take(&mut self.stale);
         let is_listed = self.has_looked();
         for entry in self.members.values_mut() {
+            // Later replicas find this one through its sponsor, so only a sponsor that DNS has listed grants a lease.
             entry.grants_lease = !is_listed && entry.sponsor.is_some() && stale.contains_key(&entry.endpoint.addr);
         }
     }
@@ -176,6 +179,7 @@ impl Roster {
             self.notes.push(RosterNote::GaveUp { silent: silent.map(|(id, _)| id.to_string()).collect() });
         }
 
+        // The lease is over. Without a member that grants one, `lease` restricts nothing.
         for entry in self.members.values_mut() {
             entry.grants_lease = false;
         }
@@ -186,6 +190,7 @@ impl Roster {
     fn join_again(&mut self) {
         // If this replica has already taken a share, peers must keep counting it from its earlier first window on.
         self.held_from = self.held_from.or(self.first.filter(|first| self.has_frozen(*first)));
+        // Peers were told the old first window, so the next join must not begin earlier.
         self.min_first = self.first.take().unwrap_or(self.min_first);
         self.first_lookup = None;
         for entry in self.members.values_mut() {

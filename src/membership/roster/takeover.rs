@@ -73,6 +73,7 @@ impl Roster {
             return Vec::new();
         }
 
+        // These addresses are skipped but still count as members. `never_heard` adds those that no longer do.
         let awaited = self.watches().filter_map(|(subject, watch)| match subject {
             Subject::Address(address) if watch.is_skipped() && has_waited(watch.seen.asked) => Some(address),
             _ => None,
@@ -108,6 +109,7 @@ impl Roster {
         let Some(own) = watch.skipped.last() else { return };
 
         let overlaps = own.start < theirs.end && theirs.start < own.end;
+        // The peer repeats its notice, so report each of this replica's skips only once.
         let is_new = watch.mutual_since != Some(own.start);
         if allows_takeover && overlaps && is_new {
             watch.mutual_since = Some(own.start);
