@@ -292,7 +292,8 @@ impl Ledger {
         let mut problems = Vec::new();
         for (id, endpoint) in self.fleet.roster.peers().filter(|(id, _)| !self.fleet.is_reachable(*id, now)) {
             let peer = self.fleet.peers.get(id).copied().unwrap_or_default();
-            // `unheard` is the time since its last frame, and `unechoed` the age of our latest frame that it has confirmed.
+            // `unheard` is the time since its last frame, and `unechoed` the age of our latest frame that it has
+            // confirmed.
             let unheard = now.since(peer.last_seen);
             let unechoed = clock.min(now).since(peer.echo);
             // Skip a peer that has never sent anything. `Roster::blocked` reports those.

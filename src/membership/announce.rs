@@ -22,7 +22,6 @@ impl Fleet {
             return;
         }
 
-        // Addresses come first, and then the known peers that owe an acknowledgement, at most once per tick each.
         self.roster_budget = ROSTER_BUDGET;
         self.greet(self.roster.awaited());
 

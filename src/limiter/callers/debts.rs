@@ -87,8 +87,8 @@ impl OwnDebts {
         self.inner.read_debts(|debts| debts.suspended_until(self.caller))
     }
 
-    /// Records a debt that is forgotten at `until`. Returns whether it is the first with this quota and end, so that its
-    /// repayment has yet to be started.
+    /// Records a debt that is forgotten at `until`. Returns whether it is the first with this quota and end, so that
+    /// its repayment has yet to be started.
     pub(crate) fn owe(&self, quota: Quota, amount: u64, until: Timestamp) -> bool {
         amount > 0 && self.inner.change_debts(|debts, now| debts.owe(self.caller, quota, amount, until, now))
     }
@@ -178,8 +178,8 @@ impl FleetDebt {
 }
 
 impl CallerQuota {
-    /// Returns whether an overrun can outlast its window. A request always counts as 1, so it has no overrun, and a long
-    /// fixed window takes its overruns itself.
+    /// Returns whether an overrun can outlast its window. A request always counts as 1, so it has no overrun, and a
+    /// long fixed window takes its overruns itself.
     fn can_have_debts(&self) -> bool {
         self.quota.unit() != Unit::Requests && (self.table().is_some() || !self.quota.lookback().is_zero())
     }

@@ -179,7 +179,8 @@ impl Inner {
         let now = self.now_for_callers();
         let mut effects = Effects::default();
         for (from, totals) in received {
-            // This replica can be a caller's primary without having the limit configured, so a peer may create the table.
+            // This replica can be a caller's primary without having the limit configured, so a peer may create the
+            // table.
             let Some(table) = self.callers.table(totals.key, false) else { continue };
             let fleet = self.snapshot(totals.window.start(), now);
             let mut shard = table.shard(totals.caller);

@@ -216,7 +216,8 @@ impl Callers {
             return Err(CallersError::Quotas(template));
         }
 
-        // Each quota is counted in fixed windows, its slices. Two with the same unit and slices would share one account.
+        // Each quota is counted in fixed windows, its slices. Two with the same unit and slices would share one
+        // account.
         let mut tables = BTreeSet::new();
         for &quota in quotas {
             let Some(slice) = quota.for_callers() else { return Err(CallersError::Window { template, quota }) };

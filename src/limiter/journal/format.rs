@@ -142,7 +142,8 @@ pub(super) fn read(mut file: impl Read, mut restore: impl FnMut(Record)) -> io::
     Ok(contents)
 }
 
-/// Returns whether `bytes` can be the zeros that fill a block. Padding is always shorter than the record that did not fit.
+/// Returns whether `bytes` can be the zeros that fill a block. Padding is always shorter than the record that did not
+/// fit.
 fn is_padding(bytes: &[u8]) -> bool {
     bytes.len() < MAX_RECORD_BYTES && bytes.iter().all(|byte| *byte == 0)
 }

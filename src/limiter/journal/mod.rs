@@ -54,8 +54,9 @@ impl Journal {
         let folder = std::path::absolute(folder).unwrap_or_else(|_| folder.to_owned());
         let path = folder.join(NAME);
 
-        // The seal is a second file. It records the log's identity after the last write, and the pod's share of the long
-        // windows. The share is valid only if nothing has changed the log since. An empty one means that there is none.
+        // The seal is a second file. It records the log's identity after the last write, and the pod's share of the
+        // long windows. The share is valid only if nothing has changed the log since. An empty one means that there is
+        // none.
         let seal = Seal::read(&folder);
         let found = fs::metadata(&path).ok();
         let intact = seal.as_ref().zip(found.as_ref()).filter(|(seal, log)| seal.matches(log));

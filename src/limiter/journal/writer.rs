@@ -190,7 +190,8 @@ impl Writer {
         drop(self.progress.wait_timeout_while(control, left, |control| control.is_running != [false; 2]));
     }
 
-    /// Starts the threads that are not running. After a failure, `is_started` stays false, so the next wake-up tries again.
+    /// Starts the threads that are not running. After a failure, `is_started` stays false, so the next wake-up tries
+    /// again.
     fn start(self: &Arc<Self>, control: &mut Control) {
         for (role, name) in [(Role::Append, "quotum-log"), (Role::Sync, "quotum-log-sync")] {
             if control.is_running[role as usize] {

@@ -115,7 +115,8 @@ impl Roster {
         let others =
             self.members.values().filter(|entry| entry.counts_in(start) && !entry.watch.skipped.contains(start));
         let members = others.count() + self.unknown_in(start).count() + usize::from(is_entitled(&self.me));
-        // Replicas that are assumed to resume need not be members, so the divisor is raised to keep the result within 1.
+        // Replicas that are assumed to resume need not be members, so the divisor is raised to keep the result within
+        // 1.
         entitled as f64 / members.max(entitled).max(1) as f64
     }
 

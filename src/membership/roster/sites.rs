@@ -135,7 +135,8 @@ impl Roster {
             return false;
         }
 
-        // DNS lists a pod for a while after it has left, so an address at which all known replicas are gone has no vote.
+        // DNS lists a pod for a while after it has left, so an address at which all known replicas are gone has no
+        // vote.
         let pods = self.sites.own.iter().filter(|address| {
             **address == self.endpoint.addr || self.occupant(**address).is_some() || !self.has_known(**address)
         });
