@@ -60,6 +60,7 @@ impl Payers {
     /// Counts a request that some limit rejected, for each caller that it would have been charged to.
     pub fn count_rejection(&self, observer: &dyn Observer) {
         let Self { enforced, observed, .. } = self;
+        // A caller counts once, even if it has both enforced and observed limits.
         let only_observed = observed.iter().filter(|payer| enforced.iter().all(|other| other.shown != payer.shown));
         let with_rate_limits = enforced.iter().chain(only_observed).map(|payer| &payer.shown);
         for shown in with_rate_limits.chain(&self.without_rate_limits()) {
@@ -92,10 +93,12 @@ impl Payers {
 
     /// Returns whether a spent limit rejects a request whatever a tokenizer counts, and none finds its bytes too large.
     pub fn reject_any_count(&self, uncounted: &Demand, least_cost: impl Fn() -> Usd) -> bool {
+        // `uncounted` is the demand by the prompt's bytes, before any tokenizer has run.
         let callers = || self.enforced.iter().map(|payer| (&payer.caller, Capacity::of(payer.caller.quotas())));
         let lacks_quota =
             callers().any(|(caller, capacity)| caller.is_short_of(|quota| uncounted.least(capacity, quota)));
         let is_spent = lacks_quota || self.budgets.iter().any(|payer| payer.is_short_of(&least_cost));
+        // A request that is too large by its bytes needs a count, because it may only have to retry later.
         is_spent && callers().all(|(_, capacity)| capacity.fits(uncounted.alone(capacity)))
     }
 
@@ -104,6 +107,7 @@ impl Payers {
         self.enforced.iter().flat_map(|payer| payer.caller.standings())
     }
 
+    /// Returns whether some budget lacks even the smallest amount, a millionth of a dollar.
     fn has_spent_budget(&self) -> bool {
         self.budgets.iter().any(|payer| payer.is_short_of(|| Usd::from_micros(1)))
     }
@@ -205,6 +209,7 @@ impl<'a> CallerAdmission<'a> {
         let deployments_full_for = deployments().map(|deployment| deployment.full_for(call, prompts)).min();
         rejection.not_before(deployments_full_for.unwrap_or_default());
 
+        // A request that is too large is rejected without asking any peer, so its figures may be outdated.
         let (mut rejected, claim) = rejection.finish(self.metrics);
         Box::pin(rejected.denied.refresh(&self.payers.callers(), FLEET_USAGE_TIMEOUT)).await;
         let mut refusal = refusal::denied_caller(&rejected, model, claim, family);
@@ -222,12 +227,14 @@ impl<'a> CallerAdmission<'a> {
         model: &str,
         max: impl Fn() -> MaxWaits,
     ) -> Result<(), Refusal> {
+        // A request that only counts tokens is free, and takes no slot.
         let limits = if self.demand.is_free { &[][..] } else { &self.payers.slots };
         for (slots, caller) in limits {
             if let Some(index) = kept.iter().position(|slot| slots.includes(slot)) {
                 self.state().slots.push(kept.swap_remove(index));
                 continue;
             }
+            // `caller.each` is the kind of caller, such as a key or a team, and `caller.who` is its name.
             let decision = self.slot_wait.acquire(slots, &caller.each, !max().for_peers.is_zero()).await;
             let slot = decision.map_err(|denied| {
                 self.metrics.refused_to(&caller.each, &caller.who);
@@ -235,6 +242,7 @@ impl<'a> CallerAdmission<'a> {
                 refusal::set_wait(&mut refusal.headers, self.slot_wait.waited);
                 refusal
             })?;
+            // Only a limit in `observe` mode grants a slot beyond its maximum.
             if slot.is_over_limit() {
                 self.would_refuse(caller, None);
             }
@@ -261,6 +269,7 @@ impl<'a> CallerAdmission<'a> {
         };
 
         if !payers.observed.is_empty() {
+            // A request that an enforced limit would only have delayed is not reported as one that it would reject.
             let may_wait = !max().burst_wait.is_zero();
             let exceeded = Box::pin(observe(&payers.observed, &demand, &mut reservations, may_wait)).await;
             for (caller, quota) in exceeded {
@@ -280,14 +289,18 @@ impl<'a> CallerAdmission<'a> {
         rejection.report_if_held_by_bounds(self.metrics);
         let mut stopwatch = Stopwatch::default();
         stopwatch.set_caller_deadline(self.deadline);
-        // A wait for refunds alone does not entitle a request to its caller's next window.
+        // Only a request that has queued for its caller's slots has a deadline, and may wait for the caller's next
+        // window. A wait for refunds alone does not entitle it to that.
         let was_queued = self.deadline.is_some();
         let mut awaits_peer = false;
         let mut place = None;
+        // The request's part of its caller's queued usage. It is `None` until the request first waits here.
         let mut queued = None;
         let mut refunds_seen_at = None;
 
         let decision = loop {
+            // In a fleet, a limit can look spent until the peers' next reports. So the wait for refunds continues for
+            // `STALE_USAGE` after any were last expected.
             let awaits_refunds = rejection.awaits_refunds();
             if awaits_refunds && rejection.payer.caller.pods() > 1 {
                 refunds_seen_at = Some(Instant::now());
@@ -295,8 +308,11 @@ impl<'a> CallerAdmission<'a> {
             let is_for_refunds = awaits_refunds || refunds_seen_at.is_some_and(|at| at.elapsed() < STALE_USAGE);
 
             let queue = rejection.queue();
+            // Overload rejects only a request that is not in the queue yet.
             let is_overloaded = queued.is_none() && max.is_overloaded(queue);
             awaits_peer = rejection.awaits_peer(awaits_peer);
+            // The cause sets the longest wait. Any deployment's `wait` allows waiting for a silent peer, whereas a
+            // spent limit is waited for only until the caller's deadline.
             let wait_left = stopwatch.left(max, false);
             let (cause, wait_left) = if is_for_refunds {
                 (Cause::Refunds { is_overloaded }, wait_left)
@@ -318,6 +334,7 @@ impl<'a> CallerAdmission<'a> {
                 waits_for_refunds: true,
                 can_queue: rejection.payer.caller.can_queue(),
             };
+            // All deployments share this obstacle, so there is no other to wait for, and any other step is a rejection.
             let (WaitStep::Poll(left) | WaitStep::PollForRefunds(left)) = situation.next_step() else {
                 break Err(rejection);
             };
@@ -359,6 +376,7 @@ impl<'a> CallerAdmission<'a> {
         let mut reservations = self.take_reservations();
         if reservations.is_empty() {
             reservations = Box::pin(try_reserve(enforced, &self.demand, arrived)).await?;
+            // The result is ignored, because observed limits report a request only at its first reservation.
             Box::pin(observe(observed, &self.demand, &mut reservations, false)).await;
         }
         Ok(Some(CallerHold { admission: self, reservations }))
@@ -375,6 +393,7 @@ impl<'a> CallerAdmission<'a> {
         waited: Duration,
         is_new: bool,
     ) -> Result<(), Rejection<'a>> {
+        // The request waits at several deployments at once, but counts only once.
         if self.state().queued.is_some() {
             return Ok(());
         }
@@ -385,6 +404,7 @@ impl<'a> CallerAdmission<'a> {
             self.payers.budgets.iter().filter(|payer| !payer.is_observed)
         {
             let requested = cost();
+            // Only a caller's budget has `estimates`, which store its queued usage.
             let Some(estimates) = estimates else { continue };
             // A budget's account counts millionths of a dollar as tokens.
             let blocked = |inner| Box::new(Blocked::BehindQueued(owner.clone(), BudgetDenied { inner, requested }));
@@ -416,6 +436,7 @@ impl<'a> CallerAdmission<'a> {
         self.payers.enforced.iter().map(add).collect()
     }
 
+    /// Records that a limit in `observe` mode would have rejected the request. `None` is a limit on requests in flight.
     fn would_refuse(&mut self, caller: &CallerLabels, quota: Option<crate::Quota>) {
         let owner = Owner::Caller(caller.clone());
         self.metrics.would_refuse(&owner, quota);
@@ -431,6 +452,7 @@ impl<'a> CallerAdmission<'a> {
         }
 
         self.metrics.late();
+        // If only the windows of `charge` have ended, the caller keeps its reservations for the next try.
         if !is_current {
             drop(self.take_reservations());
         }

@@ -49,6 +49,8 @@ where
     /// Records that the deployment of `step` rejected the request. Returns `true` if the rejection is final, and
     /// `false` if a later step will wait at that deployment.
     pub fn record_rejection(&mut self, step: Step<I::Item>, denied: &Denied) -> bool {
+        // A probe does not ask peers, so the level's first full deployment gets a second try that does. No quota
+        // from peers helps a request that is too large.
         match step {
             Step::Probe(deployment) if self.wait_candidate.is_none() && !matches!(denied, Denied::TooLarge { .. }) => {
                 self.wait_candidate = Some(deployment);

@@ -90,12 +90,16 @@ impl Deployment {
             standings.clear();
         }
 
+        // Find when each quota that is too full will have room.
         let ends = standings.into_iter().filter_map(|standing| {
             let unit = standing.quota.unit();
             let window = standing.quota.grid().window_at(now);
+            // `back` is what this pod's requests in flight will probably refund, and `likely` is this request's usage.
             let used = standing.used.saturating_sub(outlook.back.amount(unit));
             let needed = outlook.likely.amount(unit);
+            // No wait helps a request above the limit. `vested` is the part of the limit that is released so far.
             let is_full = needed <= standing.limit && used.saturating_add(needed) > standing.vested;
+            // Within `edge` of a window's start, a request must also fit into the previous window.
             is_full.then(|| standing.quota.slices().covered_at(window, used, needed, now).plus(policy.edge))
         });
 

@@ -96,6 +96,7 @@ impl<'a> Reserver<'a> {
         let (handle, permit) = self.reserve_quota(target, wait, release).await?;
         let Extras { callers, spend, slot } = match extras {
             Some(extras) => extras,
+            // The upstream may have begun to fail, or asked for a pause, while the request waited for quota.
             None => {
                 check(candidate.availability(&self.request, model.name), &tolerates)?;
                 self.reserve_extras(candidate, model, None).await?
@@ -104,6 +105,7 @@ impl<'a> Reserver<'a> {
 
         // This comes after all reservations, because it may claim a circuit breaker's single probe.
         check(candidate.enter(&self.request, model.name, !self.stopwatch.waited().is_zero()), &tolerates)?;
+        // Only a limit in `observe` mode grants a slot beyond its maximum.
         if slot.as_ref().is_some_and(Slot::is_over_limit) {
             self.metrics.would_refuse(&Owner::Deployment(limit_id(candidate).into()), None);
         }
@@ -119,6 +121,7 @@ impl<'a> Reserver<'a> {
     /// If the caller has already queued all that its limits allow.
     pub(super) fn enqueue(&self, candidate: &impl Candidate, model: Model<'a>) -> Result<(), Rejection<'a>> {
         if let Some(callers) = self.callers {
+            // While it is queued, the request counts against its caller's limits and budgets with its expected usage.
             let output = candidate.deployment().meter.mean_output();
             let quote = || self.quote(candidate, model).ok().flatten();
             let cost = || quote().map_or(Usd::default(), |spend| spend.quote.while_queued(output));
@@ -141,6 +144,8 @@ impl<'a> Reserver<'a> {
         candidate.quote(&self.request, Bill { model: model.name, ..bill }).map_err(Rejection::Budget)
     }
 
+    /// Takes the caller's quota, the dollars and a slot, unless the request brings a `slot`.
+    ///
     /// The caller's limits and the budgets come first, so that a request never queues for what it cannot pay.
     async fn reserve_extras(
         &self,
@@ -155,12 +160,14 @@ impl<'a> Reserver<'a> {
         }
 
         if let Some((quote, bill)) = self.quote(candidate, model)?.zip(self.bill.as_ref()) {
+            // Older requests that wait for a budget come first. A caller's budget has its own queue of them.
             let of_deployment = candidate.deployment().budget_queue(self.request.sender);
             let ahead = |payer: &BudgetPayer| payer.queue().unwrap_or(of_deployment).ahead_of(arrived);
             let reserved = Box::pin(quote.reserve([bill.payers, candidate.budgets()], ahead)).await;
             extras.spend = Some(reserved.map_err(Rejection::Budget)?);
         }
 
+        // A request that only counts tokens takes no slot.
         if extras.slot.is_none()
             && !self.request.prompts.are_only_counted()
             && let Some(slots) = candidate.deployment().handle.slots()
@@ -193,6 +200,7 @@ impl<'a> Reserver<'a> {
         let choose_handle = || deployment.handle_for(target.candidate.class(&self.request), caller, estimate);
         let handle = *target.handle.get_or_insert_with(choose_handle);
 
+        // The claim is the estimate, plus any surcharge by which slow start allows for unexpectedly long responses.
         let sizing = Sizing::new(&deployment.meter, call, prompts, handle.class_index());
         let claim = sizing.claim(estimate);
         let outlook = || sizing.outlook();
@@ -205,6 +213,8 @@ impl<'a> Reserver<'a> {
             self.metrics.decided(begun.elapsed());
             decision
         } else {
+            // None of these counts a rejection, which `Selector::rejection` does once for the whole request.
+            // `uncounted` waits for quota from peers but not for refunds, and `tentative` does so only briefly.
             let mut acquire = match (wait, handle.acquire(claim)) {
                 (QuotaWait::Queue, acquire) if !deployment.waits_for_refunds => acquire.uncounted(),
                 (QuotaWait::Queue, acquire) => {
@@ -226,6 +236,7 @@ impl<'a> Reserver<'a> {
                 }
                 self.stopwatch.start();
                 let decision = (&mut acquire).await;
+                // The time spent waiting for a burst's refunds must not use up the `wait` for a later obstacle.
                 if length == Some(WaitLength::Burst) && decision.is_ok() {
                     self.stopwatch.count_as_burst();
                 }
@@ -239,6 +250,7 @@ impl<'a> Reserver<'a> {
     }
 }
 
+/// Turns an availability into a rejection, unless the upstream is available or `tolerates` accepts its state.
 fn check<'a>(availability: Availability, tolerates: impl Fn(Availability) -> bool) -> Result<(), Rejection<'a>> {
     match availability {
         Availability::Available => Ok(()),
@@ -253,6 +265,7 @@ fn poll_once<F: Future + Unpin>(future: &mut F) -> impl Future<Output = Poll<F::
     poll_fn(|cx| Poll::Ready(Pin::new(&mut *future).poll(cx)))
 }
 
+/// Returns the id of a candidate's limits, which several deployments may share. The default is its own id.
 pub(super) fn limit_id(candidate: &impl Candidate) -> &str {
     let handle = &candidate.deployment().handle;
     handle.policy().limit_id.as_deref().unwrap_or(handle.deployment())

@@ -141,11 +141,13 @@ where
     pub async fn next(&mut self) -> Option<Granted<'a, C>> {
         let model = self.untried.as_ref()?.model;
         while let Some(step) = self.untried.as_mut()?.steps.next() {
+            // A request queues here only if it has no other option. Otherwise it tries all candidates first.
             let (candidate, wait) = match step {
                 Step::Probe(candidate) => (candidate, QuotaWait::None),
                 Step::Wait(candidate) if self.is_sole_option => (candidate, QuotaWait::Queue),
                 Step::Wait(candidate) => (candidate, QuotaWait::Peers),
             };
+            // A deployment that lacks the request's API is skipped, and leaves no rejection.
             if self.reserver.bill.is_some_and(|bill| !candidate.serves(bill.path)) {
                 continue;
             }
@@ -178,6 +180,7 @@ where
             let clock = &self.obstacles.first()?.target.candidate.deployment().handle;
             let begun = clock.now();
             self.share_slot_queues();
+            // `last` is the index of the candidate that admitted the request, or that was the last to reject it.
             let (last, granted) = wait::wait(&self.reserver, &mut self.obstacles).await;
             if granted.is_some() {
                 let model = self.obstacles.remove(last).target.model;
@@ -186,6 +189,7 @@ where
             }
 
             self.obstacles[last].is_final = true;
+            // A wait of up to `STEP_WAIT` is only a round trip to peers, after which the rejections still hold.
             if !is_first_round || clock.now().since(begun) <= STEP_WAIT {
                 break;
             }
@@ -210,6 +214,7 @@ where
     /// Uses a candidate that was passed over as hung, now that no fallback has admitted the request.
     #[cfg(feature = "server")]
     pub(crate) async fn try_hung(&mut self) -> Option<Granted<'a, C>> {
+        // A candidate that was passed over still has its cooldown as its obstacle.
         let cooling = self.obstacles.iter().find(|obstacle| matches!(obstacle.rejection, Rejection::Cooldown))?;
         let model = cooling.target.model;
         if !self.defers_hung {
@@ -234,6 +239,7 @@ where
     #[cfg(feature = "server")]
     pub(crate) fn keep_waiting(&mut self, candidate: &'a C, why: Rejection<'a>, took: Duration) {
         self.reserver.stopwatch.add(took);
+        // The candidate is kept only if it is expected to be ready within what is left of `wait`.
         if why.ends_in() < self.reserver.stopwatch.left(super::wait_time::MaxWaits::at(candidate.deployment()), false) {
             self.insert(Obstacle::new(Target { candidate, model: self.model, handle: None }, why, QuotaWait::None));
         }
@@ -249,6 +255,7 @@ where
     pub fn rejection(&mut self) -> Option<(&'a C, Rejection<'a>)> {
         let index = self.reported()?;
         let Obstacle { target: Target { candidate, .. }, mut rejection, .. } = self.obstacles.drain(..).nth(index)?;
+        // The tries have counted nothing. `attribute` and `attribute_slot` count rejections that silent peers caused.
         match &mut rejection {
             Rejection::Denied(handle, _, denied) => {
                 handle.count_refusal(denied);
@@ -269,6 +276,7 @@ where
     fn reported(&self) -> Option<usize> {
         let rejections = self.obstacles.iter().map(|obstacle| &obstacle.rejection).enumerate();
         let rejections = rejections.filter(|(_, rejection)| !matches!(rejection, Rejection::Cooldown));
+        // The obstacles are sorted by model, so this is the first one that is not for a budget, or else the first one.
         rejections.min_by_key(|(_, rejection)| rejection.is_out_of_budget()).map(|(index, _)| index)
     }
 
@@ -281,6 +289,8 @@ where
             self.obstacles.iter().filter(|obstacle| is_cooling(obstacle)).map(|obstacle| obstacle.target.candidate);
         let candidate = cooling.find(|candidate| !(self.defers_hung && candidate.is_hung()))?;
 
+        // A candidate that is only full or paused is better than one in cooldown, so the request waits for it. One
+        // that is unreachable or out of budget is not expected to serve later.
         if let Some(soonest) = self.obstacles.iter().find(|obstacle| is_of_model(obstacle) && !is_cooling(obstacle))
             && !matches!(soonest.rejection, Rejection::Unreachable(_))
             && !soonest.rejection.is_out_of_budget()
@@ -288,6 +298,7 @@ where
             return None;
         }
 
+        // Only one of the model's candidates in cooldown is tried, so the request gives up the others.
         self.obstacles.retain(|obstacle| !is_cooling(obstacle));
         self.try_at(candidate, model, QuotaWait::Peers, is_not_paused).await.ok()
     }
@@ -337,7 +348,8 @@ where
         }
     }
 
-    /// The other candidates matter again only after the upstream has responded, when their rejections are stale.
+    /// Ends the wait of an admitted request. The other candidates matter again only after the upstream has responded,
+    /// when their rejections are stale.
     fn record_success(&mut self, model: Model<'a>) {
         self.stop_stopwatch();
         self.model = model;

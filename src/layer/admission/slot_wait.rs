@@ -33,6 +33,7 @@ impl SlotWait {
         waits_for_peers: bool,
     ) -> Result<Slot, SlotDenied> {
         let left = slots.wait().saturating_sub(self.since.map_or(Duration::ZERO, |since| since.elapsed()));
+        // A request keeps its place in the queue across a reload, unless that has changed the limit.
         let kept = self.place.take().filter(|place| slots.is_unchanged_for(place));
         // Without a configured `wait`, a request may still wait for the fleet to recover from a silent peer.
         // `.wait(Duration::ZERO)` would turn that off.
@@ -42,6 +43,7 @@ impl SlotWait {
 
         let decision = poll_fn(|cx| {
             let decision = Pin::new(&mut **place).poll(cx);
+            // With no `wait` left, the request only waits for a reply from peers, which does not count as waiting.
             if decision.is_pending() && !left.is_zero() {
                 let since = *self.since.get_or_insert_with(Instant::now);
                 self.arrived.get_or_insert(since);

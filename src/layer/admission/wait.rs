@@ -43,6 +43,7 @@ pub(super) struct Obstacle<'a, C> {
 impl<'a, C: Candidate> Obstacle<'a, C> {
     pub(super) fn new(target: Target<'a, C>, rejection: Rejection<'a>, wait: QuotaWait) -> Self {
         let end = target.candidate.deployment().handle.now().plus(rejection.ends_in());
+        // The queue for quota makes its own forecast, so its rejection means that waiting there does not help.
         let is_final = wait == QuotaWait::Queue && matches!(rejection, Rejection::Denied(..));
         Self { target, rejection, end, is_final, is_stale: false, is_last_resort: false }
     }
@@ -69,9 +70,11 @@ pub(super) async fn wait<'a, C: Candidate>(
     reserver: &Reserver<'a>,
     obstacles: &mut [Obstacle<'a, C>],
 ) -> (usize, Option<Granted<'a, C>>) {
+    // Every candidate counts as expected to serve in time, until it has chosen its first step.
     let shared = Waits { reserver, expected: obstacles.len().into(), quota_queue: Semaphore::new(1) };
     let mut waits: Vec<_> =
         obstacles.iter_mut().map(|obstacle| Box::pin(CandidateWait::new(&shared, obstacle).run())).collect();
+    // The waits are polled in order of preference. The first to end decides, and the others are dropped.
     poll_fn(|cx| {
         let mut polled =
             waits.iter_mut().enumerate().map(|(index, wait)| wait.as_mut().poll(cx).map(|granted| (index, granted)));
@@ -132,6 +135,7 @@ impl<'w, 'a, C: Candidate> CandidateWait<'w, 'a, C> {
             }
 
             match step {
+                // While the request is in another candidate's queue for quota, it polls this one instead.
                 WaitStep::QueueForQuota => tokio::select! {
                     biased;
                     Ok(permit) = quota_queue.acquire() => return Some(Obtained::QuotaQueue(permit)),
@@ -139,6 +143,7 @@ impl<'w, 'a, C: Candidate> CandidateWait<'w, 'a, C> {
                 },
                 WaitStep::QueueForSlot(left) => match self.queue_for_slot(left).await {
                     Some(slot) => return Some(Obtained::Slot(slot)),
+                    // The rejection is final, so the next step no longer counts this candidate as expected.
                     None => continue,
                 },
                 WaitStep::PollForRefunds(left) => {
@@ -146,6 +151,7 @@ impl<'w, 'a, C: Candidate> CandidateWait<'w, 'a, C> {
                     reserver.stopwatch.count_as_burst();
                 }
                 WaitStep::Poll(left) => _ = timeout(left, next_check(&mut self.place)).await,
+                // These need no timeout, because the wait at another candidate ends this one too.
                 WaitStep::Watch | WaitStep::GiveUp => next_check(&mut self.place).await,
             }
             return Some(Obtained::Nothing);
@@ -168,7 +174,8 @@ impl<'w, 'a, C: Candidate> CandidateWait<'w, 'a, C> {
                 Err(denied) => *reason = denied,
             }
         }
-        // The client gets this rejection, because it names what the request has waited for.
+        // The client gets this rejection, because it names what the request has waited for. An end of zero puts it
+        // before the model's other obstacles.
         self.obstacle.end = Timestamp::ZERO;
         self.obstacle.is_final = true;
         None
@@ -216,6 +223,7 @@ impl<'w, 'a, C: Candidate> CandidateWait<'w, 'a, C> {
     fn begin_step(&mut self) -> WaitStep {
         let reserver = self.shared.reserver;
         let queue = self.poll_queue();
+        // The previous value matters, because only a request that already waits for a lost peer continues to.
         self.awaits_peer =
             matches!(&self.obstacle.rejection, Rejection::Caller(rejection) if rejection.awaits_peer(self.awaits_peer));
         let step = self.situation(queue).next_step();
@@ -232,6 +240,7 @@ impl<'w, 'a, C: Candidate> CandidateWait<'w, 'a, C> {
             WaitStep::PollForRefunds(_) | WaitStep::Poll(_) if self.place.is_none() => WaitStep::Watch,
             _ => {
                 let Target { candidate, model, .. } = self.obstacle.target;
+                // Any other wait counts as the caller's queued usage, which fails if the caller has queued too much.
                 let Err(rejection) = reserver.enqueue(candidate, model) else { return step };
                 self.obstacle.update(rejection, QuotaWait::None);
                 WaitStep::Watch
@@ -249,6 +258,7 @@ impl<'w, 'a, C: Candidate> CandidateWait<'w, 'a, C> {
             cause: match rejection {
                 Rejection::Denied(..) => Cause::Quota,
                 Rejection::NoSlot(..) => Cause::Slot,
+                // These two come first, because a budget or a caller's limit that only looks spent is worth a wait.
                 _ if rejection.awaits_refunds() => Cause::Refunds { is_overloaded: max.is_overloaded(queue) },
                 _ if self.awaits_peer => Cause::Peer,
                 Rejection::Paused(_) | Rejection::Budget(_) => Cause::Delay,
@@ -273,6 +283,7 @@ impl<'w, 'a, C: Candidate> CandidateWait<'w, 'a, C> {
         match &obstacle.rejection {
             Rejection::Caller(rejection) => rejection.queue(),
             Rejection::Budget(blocked) => {
+                // Only a caller's budget is among the bill's payers. Otherwise the budget is the deployment's.
                 let payer =
                     bill.iter().flat_map(|bill| bill.payers).find(|payer| Some(&payer.owner) == blocked.owner());
                 payer
@@ -280,8 +291,10 @@ impl<'w, 'a, C: Candidate> CandidateWait<'w, 'a, C> {
                     .unwrap_or(deployment.budget_queue(request.sender))
                     .needing(blocked.need())
             }
+            // Each class has its own queue, which the address of its handle identifies.
             Rejection::Denied(class, ..) => queues.of(("quota", std::ptr::from_ref(*class))),
             Rejection::NoSlot(..) => queues.of("slot"),
+            // A pause or a cooldown may apply to only one sender, provider account or model.
             _ => queues.of(("upstream", request.sender, request.account, obstacle.target.model.name)),
         }
     }

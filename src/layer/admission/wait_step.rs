@@ -70,8 +70,10 @@ impl WaitStep {
 }
 
 impl Situation {
+    /// Returns the step for this situation. The first rule that matches applies.
     pub(super) fn next_step(self) -> WaitStep {
         let Self { ends_in, wait_left, burst_wait_left, was_queued, .. } = self;
+        // Nothing can change for an obstacle that never ends, and a pod that is shutting down lets no request wait.
         if ends_in == Duration::MAX || !self.can_queue {
             return WaitStep::GiveUp;
         }
@@ -84,7 +86,9 @@ impl Situation {
             Cause::Slot if !wait_left.is_zero() => WaitStep::QueueForSlot(wait_left),
             // Each try itself waits this long for the peer.
             Cause::Peer if wait_left > STEP_WAIT => WaitStep::Poll(wait_left.saturating_sub(STEP_WAIT)),
+            // Such a deployment lets a new request wait only for the causes above.
             _ if !was_queued && !self.waits_for_refunds => WaitStep::Watch,
+            // Lasting overload rejects new requests, but not those that are already queued.
             Cause::Refunds { is_overloaded } if !burst_wait_left.is_zero() && (was_queued || !is_overloaded) => {
                 WaitStep::PollForRefunds(burst_wait_left)
             }

@@ -37,6 +37,7 @@ impl MaxWaits {
         })
     }
 
+    /// Returns the waits of one deployment. `burst_wait` also bounds the total, so it is at least `wait`.
     pub(super) fn at(deployment: &Deployment) -> Self {
         let wait = deployment.handle.policy().wait;
         Self {
@@ -131,6 +132,7 @@ impl Stopwatch {
 
     /// Returns how long the request may wait in total for anything but a burst's refunds.
     pub(super) fn ordinary_wait(&self, max: MaxWaits) -> Duration {
+        // The time in a burst does not count against `wait`, but the total never exceeds `burst_wait`.
         self.extended(max.wait.saturating_add(self.time_in_burst()).min(max.burst_wait), max)
     }
 

@@ -74,6 +74,7 @@ impl CallerHistory {
     /// Keeps the history of expensive requests through the windows in which their debt lets the caller send nothing.
     /// Otherwise it would start again with the same excess.
     pub(in crate::layer) fn keep(&mut self, now: Timestamp) {
+        // The history lasts as long as a suspension of slow start would in a window of a minute.
         self.kept_until = now.plus(CALLER_HISTORY * SUSPENSION_WINDOWS.1);
     }
 
@@ -86,6 +87,7 @@ impl CallerHistory {
     /// Uses up one assumed hit. The history is kept until the hit is due again, so that expiry cannot restore it.
     pub(in crate::layer) fn record_assumed_hit(&mut self, now: Timestamp) {
         let available = now.plus(ASSUMED_HITS_PERIOD);
+        // The earliest entry is used up and moves to the end, which keeps the array sorted.
         self.assumed_hits[0] = available;
         self.assumed_hits.rotate_left(1);
         self.kept_until = self.kept_until.max(available);
@@ -103,6 +105,7 @@ impl CallerHistory {
         }
     }
 
+    /// Records the output tokens per choice of a response that ends now.
     pub(in crate::layer) fn record_output(&mut self, output: u64, now: Timestamp) {
         // Embeddings say nothing about the outputs of other requests.
         if output > 0 {
@@ -111,12 +114,14 @@ impl CallerHistory {
             self.two_longest = [first.max(output), output.clamp(second, first)];
         }
 
+        // `longest` is a ring of three periods. An entry that is left from an older period is replaced.
         let period = period(now);
         let longest = &mut self.longest[(period % 3) as usize];
         longest.output = if longest.period == period { output.max(longest.output) } else { output };
         longest.period = period;
     }
 
+    /// Returns the longest output of the current period and the two before it, or `None` if they had no response.
     fn longest(&self, now: Timestamp) -> Option<u64> {
         self.longest.iter().filter(|longest| longest.period + 3 > period(now)).map(|longest| longest.output).max()
     }

@@ -128,6 +128,7 @@ impl CallerEstimates {
         let new = || State { requests: 0, reserved: Claim::NOTHING, turn: None, choices: 0, history: None };
         let state = table.callers.entry(caller).or_insert_with(new);
         state.requests += 1;
+        // A lasting debt suspends the caller's slow start. The limiter stores that with the debts, so it is copied.
         if let Some(history) = &mut state.history {
             history.suspended_until = debts.suspended_until();
         }
@@ -159,6 +160,7 @@ impl Ticket {
     /// Takes the turn if no other request has it and no debt of the caller is due here.
     pub(in crate::layer) fn take_turn(&self, now: Timestamp) -> bool {
         self.with(|state| {
+            // The turn expires only once `hold` has set the end of its reservation.
             let is_free =
                 state.turn.is_none_or(|turn| turn.holder == self.number || turn.until <= now) && !self.debts.is_due();
             if is_free {
@@ -181,6 +183,7 @@ impl Ticket {
         });
     }
 
+    /// Replaces this request's part of what its caller has reserved on this pod.
     pub(in crate::layer) fn resize(&mut self, claim: Claim) {
         let before = std::mem::replace(&mut self.reserved, claim);
         self.with(|state| {
@@ -232,6 +235,7 @@ impl Ticket {
     /// Sets whether the caller's budget is nearly spent in a current window. Returns whether it has just become so.
     pub(in crate::layer) fn set_warned(&self, standing: &Standing, is_high: bool) -> bool {
         let warned = &mut self.estimates.lock().warned;
+        // Forget the windows that have ended, of all callers. The set is sorted by their ends.
         while warned.first().is_some_and(|(end, ..)| *end <= standing.window_start) {
             warned.pop_first();
         }
@@ -256,6 +260,7 @@ impl Drop for Ticket {
         state.reserved = state.reserved.zip_with(self.reserved, u64::saturating_sub);
         state.turn.take_if(|turn| turn.holder == self.number);
 
+        // A caller with a history stays, until `issue` finds that the history has expired.
         if state.requests == 0 && state.history.is_none() {
             table.callers.remove(&self.caller);
         }

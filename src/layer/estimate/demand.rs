@@ -53,8 +53,10 @@ pub struct Demand {
 pub(in crate::layer) struct Capacity(Claim);
 
 impl Capacity {
+    /// Returns the smallest token limit in each unit, which is `u64::MAX` for a unit without one.
     pub(in crate::layer) fn of(quotas: impl Iterator<Item = Quota>) -> Self {
         let unlimited = Claim::prompt_and_output(u64::MAX, u64::MAX);
+        // A caller's sliding window or bucket is enforced in shorter slices, and a claim must fit into one of them.
         let slices = quotas.filter_map(Quota::for_callers).filter(|slice| slice.unit() != Unit::Requests);
         Self(slices.fold(unlimited, |capacity, slice| {
             capacity.with(slice.unit(), slice.amount().min(capacity.amount(slice.unit())))
@@ -95,6 +97,7 @@ impl Demand {
             counted_text = counted_text.max(prompts.counted_text(meter.model_tokenizer()));
             caching = Some(caching.unwrap_or(Caching::Automatic).min(meter.caching()));
             may_reason = may_reason.max(Some(meter.may_reason));
+            // `on_arrival` returns `None` for a provider that counts actual usage, whatever its arguments are.
             counts_cap |= meter.counts().on_arrival(0, 0).is_some();
             prompt = prompt.max(Some(meter.prompt_bound(prompts)));
             default_cap = default_cap.max(Some(meter.terms().default_max_tokens));
@@ -113,9 +116,11 @@ impl Demand {
             default_cap,
             known_output: 0,
             counts_cap,
+            // Without any deployment the model is unknown, so it may reason.
             may_reason: may_reason != Some(false),
             expected_prompt: sizes.expected(&FIRST_DENSITIES).saturating_sub(parts.files()),
             guessed_files: parts.files(),
+            // Estimates are slightly above the mean, so only 80% of the text's estimate counts.
             min_prompt: sizes.tokens.saturating_add(text - text / PROMPT_TOLERANCE_DIVISOR),
             least_count: (sizes.of[Kind::Text as usize] / MAX_BYTES_PER_TOKEN).min(prompt),
             cap: call.cap.unwrap_or(default_cap),
@@ -129,6 +134,7 @@ impl Demand {
     /// Sets the usual output per choice that an operator has declared for the caller.
     #[must_use]
     pub fn with_declared_output(self, output: u64) -> Self {
+        // With `max_tokens` or `reserve: bound`, a declared output can raise the default but not lower it.
         let default_cap = if self.is_capped || self.is_strict { self.default_cap.max(output) } else { output };
         let cap = if self.is_capped { self.cap } else { default_cap };
         Self { known_output: output, default_cap, cap, ..self }
@@ -141,6 +147,7 @@ impl Demand {
 
     /// Returns what a choice reserves without `max_tokens` or a history.
     fn default_output(&self, capacity: Capacity) -> u64 {
+        // The default takes at most 5% of the limit, so that concurrent requests fit. A known output can exceed that.
         let small = capacity.for_part(Unit::OutputTokens) / SMALL_REQUEST_DIVISOR;
         self.default_cap.min(small).max(self.known_output).max(1)
     }
@@ -162,10 +169,13 @@ impl Demand {
     /// Returns the demand of a request whose overrun will be repaid. Its bound is what the request is expected to use.
     pub(in crate::layer) fn expected(&self, capacity: Capacity, overruns: Overruns, forecast: Forecast) -> Self {
         let Forecast { proven_output, mean_output, repeated_output, .. } = forecast;
+        // A request is proven if enough of the caller's responses have ended recently to predict its output.
         let unproven = self.default_output(capacity);
         // The floor limits how many proven requests can be in flight at once.
         let floor = capacity.for_part(Unit::OutputTokens) / PROVEN_OUTPUT_DIVISOR;
+        // A proven request reserves the mean with `overruns: repay`, and otherwise more than the longest recent output.
         let proven = proven_output.map(|longest| if overruns == Overruns::Repay { mean_output } else { longest });
+        // Being proven can only lower the reservation, whereas long outputs that have repeated always raise it.
         let output = proven.map_or(unproven, |proven| proven.max(floor).min(unproven)).max(repeated_output);
 
         let cap = if !self.is_capped {
@@ -177,6 +187,7 @@ impl Demand {
             self.cap.min(output)
         };
         let known_output = mean_output.max(self.known_output).min(output);
+        // With `is_capped`, `bound` takes this `cap` as it is. Only `overruns: repay` also lowers the prompt.
         let demand = Self { cap, is_capped: true, known_output, ..*self };
         if overruns == Overruns::Prevent {
             return demand;
@@ -199,6 +210,7 @@ impl Demand {
         let expected =
             |first: u64, learned| if forecast.proven_output.is_some() { learned } else { first.max(learned) };
 
+        // Without a history, the cached part is taken for a hit, and reserves at most 5% of the limit.
         let on_hit = parts.all_cached().min(capacity / SMALL_REQUEST_DIVISOR);
         let cached = match history.of_cached(parts, capacity) {
             Some(learned) => expected(on_hit, learned),
@@ -215,12 +227,14 @@ impl Demand {
     /// Returns the reservation if the caller has no other request in flight.
     pub(in crate::layer) fn alone(&self, capacity: Capacity) -> Claim {
         let bound = self.bound(capacity);
+        // A bound of at most 5% of the limit is cheap enough to reserve in full.
         if self.is_strict || capacity.is_small(bound) { bound } else { self.estimate(capacity) }
     }
 
     /// Returns the least that must be left of a quota for the request, whatever a tokenizer counts.
     pub(in crate::layer) fn least(&self, capacity: Capacity, quota: Quota) -> u64 {
         let estimate = Self { expected_prompt: self.least_count, guessed_files: 0, ..*self }.estimate(capacity);
+        // A request that reserves an estimate is admitted while 10% of the limit is left, however large that is.
         let remainder = quota.for_callers().map_or(0, |slice| slice.amount() / REMAINDER_DIVISOR);
         estimate.amount(quota.unit()).min(remainder.max(1))
     }
@@ -245,10 +259,12 @@ impl Demand {
 
     /// Returns the expected usage. It is clamped to the capacity, unless the prompt is very unlikely to fit.
     pub(in crate::layer) fn estimate(&self, capacity: Capacity) -> Claim {
+        // The output is guessed at 2% of the limit, up to `FIRST_OUTPUT`, unless it is known to be longer.
         let output = (capacity.for_part(Unit::OutputTokens) / FIRST_OUTPUT_DIVISOR)
             .clamp(1, FIRST_OUTPUT)
             .max(self.known_output)
             .min(self.cap);
+        // Files are only guessed, so they take at most a third of the limit, and cannot block all other requests.
         let files = self.guessed_files.min(capacity.for_part(Unit::InputTokens) / GUESSED_INPUT_DIVISOR);
         let prompt = self.expected_prompt.saturating_add(files).min(self.prompt);
 

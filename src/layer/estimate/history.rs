@@ -83,6 +83,7 @@ struct Sums {
 }
 
 impl Samples {
+    /// Adds a response, which replaces the oldest once the ring is full. `sample` is its prompt's main content, if any.
     fn push(&mut self, used: Used, sample: Option<Sample>) {
         match self.ring.get_mut((self.seen % HISTORY as u64) as usize) {
             Some(place) => {
@@ -239,6 +240,7 @@ impl UsageHistory {
         let samples = self.lock();
         let Sums { outputs, prompts, bounds, cached } = samples.sums;
         let count = samples.ring.len() as f64;
+        // The initial estimates count as further samples, so the means are defined before the first response.
         let size = bounds as f64 + PRIOR_PROMPT_SIZE;
 
         let output = (outputs as f64 + PRIOR_WEIGHT * FIRST_MEAN_OUTPUT as f64) / (count + PRIOR_WEIGHT);
@@ -261,6 +263,7 @@ impl UsageHistory {
     /// not a short one.
     pub(in crate::layer) fn long_output_behind(&self, in_flight: u64, max: u64) -> Option<u64> {
         let samples = self.lock();
+        // Until there are enough samples for the 90th percentile, the longest output so far takes its place.
         let longest = || samples.ring.iter().take(MIN_HISTORY).filter_map(|(used, _)| used.output).max();
         let output = self.long_output().or_else(longest)?.max(1) as f64;
 
@@ -272,6 +275,7 @@ impl UsageHistory {
 
     /// Records the usage of a response to a prompt with these sizes.
     pub(in crate::layer) fn learn(&self, used: Used, sizes: &Sizes, parts: PromptParts) {
+        // There is a sample only if one kind of content dominates the prompt, because only the total is reported.
         let sample = sizes.sample(used.prompt, &self.densities());
         let mut samples = self.lock();
         samples.push(used, sample);
@@ -295,12 +299,14 @@ impl UsageHistory {
         self.unweighted_output.store(mean.max(1), Ordering::Relaxed);
 
         let mut nth_shortest = |place: usize| *outputs.select_nth_unstable(place).1;
+        // Zero means that the 90th percentile is unknown, so a known one is at least 1.
         if count >= MIN_HISTORY {
             self.long_output.store(nth_shortest(count * 9 / 10).max(1), Ordering::Relaxed);
         }
         // Outputs are clamped at their 99th percentile, or a single outlier would outweigh all others.
         let longest = (count * 99 / 100).checked_sub(1).map_or(u64::MAX, nth_shortest);
 
+        // The initial guess counts as a few further responses, until the history is established or full.
         let mut prior_weight = samples.prior_weight();
         if samples.is_established {
             self.established.store(count.max(1) as u64, Ordering::Relaxed);

@@ -105,11 +105,13 @@ impl Default for Metering {
 impl Metering {
     /// Returns a usage without the cached tokens that do not count.
     pub(in crate::layer) fn discounted(&self, usage: crate::layer::dialect::Usage) -> Claim {
+        // The clamps keep the subtractions from underflowing if a report is inconsistent.
         let free = self.cache_discount(usage.cached.min(usage.prompt).min(usage.total));
         Claim::prompt_and_output(usage.prompt - free, usage.completion).with(Unit::Tokens, usage.total - free)
     }
 
     fn has_cache_discount(&self) -> bool {
+        // The count is large, so that a small discount is not rounded away.
         self.cache_discount(u32::MAX.into()) > 0
     }
 
@@ -191,6 +193,7 @@ impl Meter {
 
     /// Returns the output estimate without any usage history.
     fn first_output(&self) -> u64 {
+        // The guess is at most 2% of the limit, so that a new fleet's first requests fit together.
         let part = self.capacity(&[Unit::Tokens, Unit::OutputTokens]) / FIRST_OUTPUT_DIVISOR;
         part.min(FIRST_OUTPUT).min(self.metering.default_max_tokens).max(1)
     }
@@ -210,6 +213,7 @@ impl Meter {
         let Some(deployment) = self.deployment() else { return };
 
         let mut paths = self.unreported_log.lock().ignore_poison();
+        // Once the table is full, all further paths share the empty key. `due` counts the responses to report, if any.
         let key = if paths.len() < MAX_LOGGED_PATHS || paths.contains_key(path) { path } else { "" };
         let due = paths.entry(key.to_owned()).or_default().record(reason, tokio::time::Instant::now());
         drop(paths);
@@ -323,6 +327,7 @@ impl Meter {
         match self.slow_start.response_ms.load(std::sync::atomic::Ordering::Relaxed) {
             0 => self.time_to_refunds(),
             ms => {
+                // A peer may report a refund a few gossip rounds after its response has ended.
                 (std::time::Duration::from_millis(ms) + crate::layer::tuning::REPORT_SLACK).min(self.time_to_refunds())
             }
         }
@@ -444,6 +449,7 @@ impl Meter {
                 self.fitting(prompt.bound, max_output.map_or(estimate, |max_output| max_output.min(estimate)))
             }
         };
+        // This is the claim by the prompt's upper bound. With `reserve: auto`, the expected usage may replace it.
         let claim = self.counting.claim(prompt.bound, output);
         if self.metering.reserve != Reserve::Auto {
             return claim;
@@ -465,6 +471,7 @@ impl Meter {
         // Before the first response, slow start would reserve up to `default_max_tokens` anyway. As the estimate, it is also
         // what an upstream that never reports usage is charged.
         let gains = |cap| is_established || cap > self.metering.default_max_tokens || self.mean_output().is_some();
+        // With a `max_tokens` of up to `FIRST_OUTPUT`, an estimate would gain little over a small bound.
         self.metering.reserve == Reserve::Auto
             && call.cap.map_or(is_established, |cap| cap > FIRST_OUTPUT && gains(cap))
     }
@@ -494,10 +501,12 @@ impl Meter {
         let Some(known) = self.history.established() else { return self.history.output() };
 
         let max_tokens = call.cap.unwrap_or_else(|| self.assumed_max_tokens().max(self.history.output()));
+        // The weighted output leans towards long responses, a margin that a limit which repays overruns does not need.
         let is_repaid = self.repays_overruns(&[Unit::Tokens, Unit::OutputTokens]);
         let typical = if is_repaid { self.history.unweighted_output() } else { self.history.output() };
         let typical = typical.min(max_tokens) as f64;
 
+        // A long response is taken to use 2% of the limit, up to `max_tokens`. It also caps the raised output.
         let long = self.capacity(&[Unit::Tokens, Unit::OutputTokens]) / FIRST_OUTPUT_DIVISOR;
         let long = (long.min(max_tokens) as f64).max(typical);
 
@@ -509,6 +518,7 @@ impl Meter {
     /// Returns whether the limits of these units that have the shortest window are token buckets. Those repay an overrun
     /// from their next refills, so requests can reserve their mean usage (docs/decisions/0092).
     fn repays_overruns(&self, units: &[Unit]) -> bool {
+        // Quotas of the other kind count as `u64::MAX`, so the minimum ignores them.
         let shortest_window = |of_buckets: bool| {
             self.min_of_quotas(units, |_, quota| {
                 let is_bucket = matches!(quota.kind(), WindowKind::Bucket { .. });

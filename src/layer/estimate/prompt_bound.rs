@@ -183,6 +183,7 @@ impl Prompts {
 
     /// Returns the tokens of the prompt's text, if this tokenizer has counted any of it.
     pub(in crate::layer) fn counted_text(&self, tokenizer: Tokenizer) -> Option<u64> {
+        // Only text is tokenized, so the whole difference between the two bounds belongs to it.
         let saved = self.bytes.saturating_sub(self.by(tokenizer));
         (saved > 0).then(|| self.sizes.of[Kind::Text as usize].saturating_sub(saved))
     }
@@ -201,10 +202,12 @@ impl Prompts {
     /// different rule, so the larger result applies.
     pub(in crate::layer) fn bound(&self, tokenizer: Tokenizer, image_tokens: ImageTokens) -> u64 {
         let allowance = |rule| self.images.tokens(rule).saturating_add(self.pdfs.allowance(rule));
+        // The stored bounds already include `named`, so only the excess of the deployment's own rule is added.
         let named = allowance(self.image_tokens);
         let real = allowance(image_tokens.or(self.image_tokens));
         let bound = self.by(tokenizer).saturating_add(real.saturating_sub(named));
 
+        // No input can exceed the context window. `inputs` is 0 if their number is unknown.
         let window = self.context_window.unwrap_or(DEFAULT_CONTEXT_WINDOW).max(self.extended_window);
         if self.inputs == 0 { bound } else { bound.min(window.saturating_mul(self.inputs.into())) }
     }
@@ -237,10 +240,12 @@ impl Prompts {
                 Kind::Images => self.images.usual_tokens(ImageTokens::default()),
                 _ => sizes.of[kind as usize],
             };
+            // Cached content is told apart only if it is discounted. Otherwise all of it counts as new.
             let share = f64::from(self.new[kind as usize]) / size as f64;
             let new = if is_discounted { all.min((all as f64 * share) as u64) } else { all };
 
             if kind == Kind::Files {
+                // Without the marker that the cache needs, no file is taken for a hit.
                 parts.new_files = if is_unmarked { all } else { new };
                 parts.cached_files = all - parts.new_files;
             } else {
@@ -276,6 +281,7 @@ async fn count(
             bulk.chunks(call.body.clone()).iter().map(|piece| cost(piece)).sum()
         }
     };
+    // The length is checked first, because `cost` scans the body. A tokenizer is never loaded on the runtime thread.
     if length <= INLINE_BYTES && cost() <= INLINE_BYTES && tokenizer.is_loaded() {
         return Some(dialect.outline_prompt(call, bulk, tokenizer));
     }
@@ -291,6 +297,7 @@ fn cost(body: &[u8]) -> usize {
     // A JSON escape such as `\u4e2d` stands for up to three bytes.
     let escapes = memchr::memmem::find_iter(body, br"\u").count();
     let non_ascii = body.iter().filter(|byte| !byte.is_ascii()).count() + 3 * escapes;
+    // The length already counts each byte once.
     body.len() + non_ascii * (NON_ASCII_FACTOR - 1)
 }
 

@@ -107,6 +107,7 @@ impl PromptHistory {
         } else {
             let index = usize::from(parts.is_discounted);
             self.new[index].record(charged.saturating_sub(cached), parts.new);
+            // The maximum decays with each sample, so that an old large prompt is forgotten.
             self.largest_new[index] = parts.new.max((KEPT * self.largest_new[index] as f64) as u64);
         }
     }
@@ -120,6 +121,7 @@ impl PromptHistory {
             self.new[1] = MovingRatio::default();
         }
 
+        // A miss costs the whole estimate of the text, or what the history expects if that is more.
         let parts = PromptParts { cached_files: 0, new_files: 0, ..parts };
         let learned = self.of_new(parts).saturating_add(self.of_cached_text(parts).unwrap_or(0));
         self.record(parts, learned.max(parts.total()));
@@ -127,6 +129,7 @@ impl PromptHistory {
 
     /// Returns the expected charge for the cached parts under a limit, if any is known.
     pub(super) fn of_cached(&self, parts: PromptParts, capacity: u64) -> Option<u64> {
+        // Index 0 is the ratio of marked prompts. An unmarked prompt has no cached files.
         let files = self.cached[0].of(parts.cached_files).unwrap_or(0).min(self.most_for_files(capacity));
         Some(self.of_cached_text(parts)?.saturating_add(files))
     }
@@ -140,6 +143,7 @@ impl PromptHistory {
     /// Returns whether earlier reports suggest that most of this prompt was read from the cache.
     pub(in crate::layer) fn expects_hit(&self, parts: PromptParts) -> bool {
         let Some(cached) = self.of_cached(parts, u64::MAX) else { return false };
+        // It is a hit if the expected charge is less than half of the whole prompt.
         cached.saturating_add(parts.new).saturating_add(parts.new_files) < parts.total() / 2
     }
 
@@ -153,6 +157,7 @@ impl PromptHistory {
     pub(super) fn of_new(&self, parts: PromptParts) -> u64 {
         let index = usize::from(parts.is_discounted);
         let learned = |size| self.new[index].of(size).unwrap_or(size);
+        // A learned discount applies only up to the largest recent size. The rest counts in full.
         let known = parts.new.min(self.largest_new[index]);
         learned(parts.new).max(learned(known).saturating_add(parts.new - known))
     }

@@ -41,6 +41,7 @@ pub(in crate::layer) struct RecentResponses {
 impl RecentResponses {
     /// Records a response that ends now. If the earlier ones are no longer evidence, the mean duration starts again.
     pub(in crate::layer) fn record(&mut self, choices: u64, began: Timestamp, now: Timestamp) {
+        // The traffic is new if this request began after the last response, and those no longer prove even one request.
         let is_new_traffic = began > self.last_end && !self.prove(0, now);
         self.responses = if is_new_traffic { 1 } else { (self.responses + 1).min(MIN_HISTORY) };
         self.ended = self.recently_ended(now) + choices as f64;
@@ -68,8 +69,10 @@ impl SlowStart {
     pub(in crate::layer) fn record_response(&self, choices: u64, began: Timestamp, now: Timestamp, slice_ms: u64) {
         let mean = self.response_ms.load(Ordering::Relaxed);
         let latest = now.since(began).as_millis() as u64;
+        // This is an exponential moving average, in which the latest response has a weight of 1/8.
         self.response_ms.store(if mean == 0 { latest } else { (mean * 7 + latest) / 8 }, Ordering::Relaxed);
 
+        // Evidence lasts for about one response time, so an earlier start extends it.
         self.lock().record(choices, began.minus(Duration::from_millis(slice_ms.min(latest))), now);
     }
 

@@ -88,6 +88,7 @@ pub(super) fn amounts(reserved: &Reservation<'_>, seen: &Observation, ending: En
     // This describes the response, whereas `reserved.is_stream` describes the request.
     let is_stream = seen.head == Head::Stream;
     let stops_upstream = is_stream || (reserved.is_cancellable && seen.head == Head::Pending);
+    // The client has left, and this upstream then stops generating even if the response is no stream.
     let is_cancelled = reserved.is_cancellable && ending == Ending::Abandoned && !seen.head.is_failure();
     // Some streams report a prompt of 0 at first and the real one at the end, which an unfinished one has not reached.
     let tally = if is_stream && ending != Ending::Complete { seen.tally.without_empty_prompt() } else { seen.tally };
@@ -103,6 +104,7 @@ pub(super) fn amounts(reserved: &Reservation<'_>, seen: &Observation, ending: En
 
     let default_output = reserved.metering.default_max_tokens.saturating_mul(reserved.choices);
     let max_output = reserved.max_output.unwrap_or(default_output);
+    // `received` bounds the output so far, at a token per byte. A background response may still generate its maximum.
     let received =
         if seen.is_in_background() { max_output } else { seen.text_bytes.min(reserved.max_output.unwrap_or(u64::MAX)) };
     let prompt = seen.tally.prompt().unwrap_or(reserved.claim.amount(Unit::InputTokens));
@@ -123,6 +125,7 @@ pub(super) fn amounts(reserved: &Reservation<'_>, seen: &Observation, ending: En
             (Outcome::Unreported, reserved.at_least(output), Bound(as_tokens(received)))
         }
         (Ending::Unreadable, _) => (Outcome::Unreported, reserved.at_least(0), Bound(0)),
+        // A stream's usage without any output may be its opening report of the prompt, which is not final.
         (Ending::Failed, Some(usage)) if seen.is_usage_final && (usage.completion > 0 || !is_stream) => {
             (Outcome::Reported, Reported(usage), Same)
         }
@@ -138,6 +141,7 @@ pub(super) fn amounts(reserved: &Reservation<'_>, seen: &Observation, ending: En
     let rule = match seen.head {
         // The deployment's estimate of the prompt may be too low, and a caller can provoke any number of failures.
         Head::ServerError if seen.tally.prompt().is_none() => PromptBound,
+        // A response with an error status has no output, so the caller is not charged its bound.
         Head::ServerError | Head::Declined => Same,
         _ => rule,
     };
@@ -158,16 +162,19 @@ pub(super) fn amounts(reserved: &Reservation<'_>, seen: &Observation, ending: En
     // A stopped response is one whose generation has ended early. An estimate can then replace the caller's bound.
     let is_stopped = is_cancelled
         || match seen.head {
+            // A stream that ends before its headers, or without its last event, has been stopped too.
             Head::Pending => outcome == Outcome::Cut && reserved.is_stream,
             Head::Stream => outcome == Outcome::Cut || !seen.has_last_event,
             _ => false,
         };
+    // Without a report, `tokens.input` may be the prompt's upper bound, which the estimate then replaces.
     let input = if seen.tally.prompt().is_some() { tokens.input } else { tokens.input.min(reserved.likely_prompt) };
     let stopped = if is_stopped && matches!(rule, Bound(_)) { reserved.stopped(seen, input) } else { None };
     let (claim, tokens) = match stopped {
         Some(Stopped { output, .. }) if outcome == Outcome::Cut && usage.is_none() => {
             // A caller that pays an estimate must not cost the other callers of the deployment `max_tokens`.
             let output = if ending == Ending::Abandoned { output.min(tokens.output) } else { tokens.output };
+            // A short prompt is largely the chat template, which the estimate from its size misses.
             let input = input.max(tokens.input.min(TEMPLATE_TOKENS));
             let prompt = claim.amount(Unit::InputTokens).min(input);
             (Claim::prompt_and_output(prompt, output), TokenCounts { input, output, ..tokens })
@@ -175,6 +182,7 @@ pub(super) fn amounts(reserved: &Reservation<'_>, seen: &Observation, ending: En
         _ => (claim, tokens),
     };
 
+    // A background response has no real count of bytes. With `is_strict`, the caller pays its bound even if stopped.
     let text = if seen.is_in_background() { 0 } else { as_tokens(seen.text_bytes) };
     let callers_rule = if reserved.demand.is_strict { rule } else { stopped.unwrap_or(rule) };
     let amounts = Amounts {
@@ -237,6 +245,7 @@ fn dollars(
         Stopped { prompt, output } if reserved.is_stream || seen.head == Head::Stream => {
             for_all(quote.cost(prompt, output))
         }
+        // Without a stream, only the caller pays the estimate. The total follows the tokens that were charged.
         Stopped { prompt, output } => Dollars { total: of_tokens(), ..for_all(quote.cost(prompt, output)) },
         Bound(output) => {
             let most = quote.max_output();
@@ -278,11 +287,13 @@ impl Reservation<'_> {
 
         let likely = self.quote.map_or(self.demand.likely_prompt(), |quote| quote.likely_prompt);
         let bound = self.quote.map_or(self.demand.prompt, |quote| quote.prompt);
+        // An unreported prompt costs the caller at least what the deployment is charged, within its bound.
         let prompt = seen.tally.prompt().unwrap_or(likely.max(assumed_prompt).min(bound));
 
         let reported = seen.tally.usage().map_or(0, |usage| usage.completion);
         let received = seen.text_bytes.div_ceil(RECEIVED_BYTES_PER_TOKEN).max(reported);
         let shows_text = self.is_stream || seen.head == Head::Stream;
+        // Reasoning, and all output of a response that is no stream, never arrive here. They are charged by time.
         let hides_tokens = !shows_text || self.quote.map_or(self.demand.may_reason, Quote::may_reason);
         let unseen = if hides_tokens { unseen_output(self.elapsed, self.choices) } else { 0 };
         let longest = self.quote.map(Quote::longest_output).or(self.max_output);

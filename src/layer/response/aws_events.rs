@@ -34,6 +34,7 @@ impl AwsEvents {
     /// Parses the next chunk, passes the JSON of each message to `read`, and returns the bytes to forward.
     pub(super) fn push(&mut self, bytes: &[u8], mut read: impl FnMut(&[u8])) -> Bytes {
         self.pending.extend_from_slice(bytes);
+        // The number of bytes at the start of `pending` that are ready to be forwarded.
         let mut done = 0;
         loop {
             let skipped = self.unread.min(self.pending.len() - done);
@@ -48,6 +49,7 @@ impl AwsEvents {
                 // The start of the next message is unknown, so the rest of the stream is forwarded unread.
                 self.unread = usize::MAX;
             } else if length > MAX_MESSAGE || !self.allowance.resize(length) {
+                // The message cannot be buffered, so only this one is forwarded unread.
                 self.unread = length;
             } else if let Some(message) = rest.get(..length) {
                 let (headers, payload) = message[PRELUDE..length - CHECKSUM].split_at(headers);
@@ -95,6 +97,7 @@ fn header<'a>(mut headers: &'a [u8], wanted: &str) -> Option<&'a str> {
         let length = match take(1)?[0] {
             // A byte array and a string start with their length. The other types have a fixed size.
             6 | STRING => u16::from_be_bytes(take(2)?.try_into().ok()?).into(),
+            // The index is the type: true, false, byte, short, integer, long, the two above, timestamp and UUID.
             kind => *[0, 0, 1, 2, 4, 8, 0, 0, 8, 16].get(usize::from(kind))?,
         };
         let value = take(length)?;
@@ -111,6 +114,7 @@ pub(super) fn exception(why: &str) -> Bytes {
         (":exception-type", "internalServerException"),
         (":content-type", "application/json"),
     ];
+    // A string's length has two bytes. These values are short, so the first of them is 0.
     let header = |(name, value): (&str, &str)| {
         [&[name.len() as u8], name.as_bytes(), &[STRING, 0, value.len() as u8], value.as_bytes()].concat()
     };

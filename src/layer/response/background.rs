@@ -53,12 +53,14 @@ struct Polled {
 }
 
 impl Polled {
+    /// Parses a response, and unwraps it if it is inside an event.
     fn parse(json: &[u8]) -> Option<Self> {
         let mut outer = serde_json::from_slice::<Self>(json).ok()?;
         Some(outer.response.take().map_or(outer, |inner| *inner))
     }
 }
 
+/// Returns the id of a response, unless it is empty or longer than 256 bytes.
 pub(super) fn id(json: &[u8]) -> Option<String> {
     Polled::parse(json)?.id.filter(|id| (1..=256).contains(&id.len()))
 }
@@ -93,6 +95,7 @@ impl Background {
     pub fn outcome(json: &[u8], report: Report) -> Option<Outcome> {
         let Polled { status, output, .. } = Polled::parse(json)?;
         let has_usage = matches!(report, Report::Told(tally) if tally.usage().is_some_and(|usage| usage.total > 0));
+        // Without usage, a failure before any output is free, whereas a later one or a cancellation has a cost.
         match status.as_deref()? {
             status if RUNNING.contains(&status) => None,
             _ if has_usage => Some(Outcome::Reported),
@@ -114,6 +117,7 @@ impl Background {
         }
 
         let quote = self.quote.as_ref();
+        // `before` is the settlement that charged the bound. The caller's tokens change only with reported usage.
         let before = self.settlement;
         let bound = before.cost.unwrap_or_default().total;
         let mut caller = self.caller.charged;
@@ -135,6 +139,7 @@ impl Background {
                 let output = unseen_output(self.age(), quote.choices).min(quote.longest_output());
                 (quote.cost(input, output), TokenCounts { input, output, ..TokenCounts::default() })
             }
+            // The bound stays with `reserve: bound`, with other models whose work is unknown, or without a price.
             (Outcome::Cut, ..) => (bound, before.tokens),
             // A response that failed before any output costs no dollars.
             _ => (Usd::default(), TokenCounts::default()),

@@ -69,6 +69,7 @@ pub struct BodyBuffer {
 }
 
 impl BodyBuffer {
+    /// Appends a chunk. Once the body is too long to buffer, the rest of it is shortened as it arrives.
     fn push(&mut self, bytes: &[u8]) {
         self.bytes += bytes.len() as u64;
         let length = self.text.len() + bytes.len();
@@ -76,6 +77,7 @@ impl BodyBuffer {
             return self.text.extend_from_slice(bytes);
         }
 
+        // The shortened body starts with the text buffered so far, whose share of the memory limit is then released.
         let before = std::mem::take(&mut self.text);
         let long = self.long.get_or_insert_default();
         long.push(&before);
@@ -154,6 +156,7 @@ impl Form {
 
     /// Settles the charge of a response that the upstream cut off.
     pub(in crate::layer) fn broke(&self, charge: &mut impl Settle, dialect: &dyn Dialect) {
+        // These bytes count as generated text. A stream's text is already counted, and an error has none.
         let unread_bytes = match self {
             Self::Stream { .. } | Self::Whole { failed: true, .. } => 0,
             // On an unknown path the body may not be text, and a partial image must not be charged as text.
@@ -209,6 +212,7 @@ impl IdleTimeout {
         let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(ends)));
         loop {
             ready!(timer.as_mut().poll(cx));
+            // The timer may have been armed before the latest chunk, in which case it has fired too early.
             if timer.deadline() >= ends {
                 return Poll::Ready(());
             }
@@ -245,6 +249,7 @@ impl<B: Body<Data = Bytes>> Metered<B> {
         self.with_slots(None, slots)
     }
 
+    /// Keeps the slots until the inner body ends. They are released at once if it is already complete.
     pub(crate) fn with_slots(mut self, of_deployment: Option<Slot>, of_callers: Vec<Slot>) -> Self {
         if (of_deployment.is_some() || !of_callers.is_empty()) && !self.is_complete() {
             self.slots = Some(Box::new(HeldSlots::new(of_deployment, of_callers)));
@@ -416,6 +421,7 @@ where
             match this.end {
                 End::NotYet => {}
                 End::Failing(why) => {
+                    // `abort` has set this timeout to `FLUSH_DELAY`.
                     ready!(this.idle_timeout.poll(cx));
                     this.end = End::Done;
                     return Poll::Ready(Some(Err(why.into())));
@@ -468,6 +474,7 @@ where
     }
 
     fn is_end_stream(&self) -> bool {
+        // When the inner body ends, a stream may still have buffered bytes, and a failing body has an error to return.
         match self.form {
             Form::Whole { .. } | Form::Unreadable => {
                 self.end == End::Done || (self.end == End::NotYet && self.inner.as_ref().is_none_or(B::is_end_stream))
@@ -477,6 +484,7 @@ where
     }
 
     fn size_hint(&self) -> SizeHint {
+        // A stream's length can change, because its usage event may be dropped or an error event added.
         match (&self.form, &self.inner) {
             (Form::Whole { .. } | Form::Unreadable, Some(inner)) => inner.size_hint(),
             _ => SizeHint::default(),

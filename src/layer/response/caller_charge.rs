@@ -53,6 +53,7 @@ pub(in crate::layer) async fn try_reserve<'a>(
 
     for (index, payer) in payers.iter().enumerate() {
         paid.push(payer.reserve(demand, arrived).await.map_err(|mut rejection| {
+            // The payers that were not asked may have to postpone the retry time.
             rejection.later = &payers[index + 1..];
             rejection
         })?);
@@ -78,6 +79,7 @@ pub async fn observe<'a>(
             if !(may_wait && (rejection.awaits_refunds() || rejection.awaits_peer(false))) {
                 exceeded.push((&payer.shown, rejection.denied().by()));
             }
+            // Nothing is reserved, but the caller is still charged once the usage is known.
             CallerReservation::new(payer, demand, Err((payer.caller.clone(), rejection.claim)))
         });
         reservation.is_observed = true;
@@ -93,6 +95,7 @@ pub async fn observe<'a>(
 impl Payer {
     /// Returns what a queued request counts as. A deployment's `mean_output` can only lower it.
     pub(in crate::layer) fn usage_while_queued(&self, demand: &Demand, mean_output: Option<u64>) -> Claim {
+        // If its overrun would be repaid, the request counts by its expected demand. The ticket is dropped at once.
         let repaid = Repaid::begin(self, demand, &mut self.estimates.enter(&self.caller));
         repaid.map_or(*demand, |repaid| repaid.expected).while_queued(Capacity::of(self.caller.quotas()), mean_output)
     }
@@ -114,12 +117,14 @@ impl Payer {
         let repaid = Repaid::begin(self, demand, &mut ticket);
         let (first_limits, expected) =
             repaid.as_ref().map_or((caller, demand), |repaid| (&repaid.caller, &repaid.expected));
+        // This is what the request reserves if its caller has no other request in flight.
         let alone = expected.alone(capacity);
         // The rare paths are boxed, so that they do not enlarge every request's future.
         if !capacity.fits(alone) {
             return Box::pin(self.reserve_plainly(demand, alone)).await;
         }
 
+        // Debts are repaid first, so a caller gets nothing from a window whose repayment is still due.
         if ticket.debts.is_due()
             && let Err(denied) = Box::pin(repay(caller, &ticket)).await
         {
@@ -131,6 +136,7 @@ impl Payer {
         let ahead = self.estimates.poll_queues.of(caller.id()).ahead_of(arrived);
         let long_limits = repaid.as_ref().and_then(|_| caller.subset(|quota| !is_short(quota)));
         let part = self.reserve_in(first_limits, expected, &ticket, &ahead).await.map_err(|mut rejection| {
+            // Such a request reserves no upper bound, so the explanation must not mention one.
             if repaid.is_some() && matches!(rejection.rejected.explanation, Some(BEHIND_OWN | BEHIND_OWN_BY_PROMPT)) {
                 rejection.rejected.explanation = Some(BEHIND_OWN_ESTIMATES);
             }
@@ -147,6 +153,7 @@ impl Payer {
             None => None,
         };
 
+        // If the request has the turn, it keeps it at most until neither reservation counts in any window.
         let until = |part: &Part| counts_until(&part.permit, caller.now());
         ticket.hold(part.permit.claim(), long.as_deref().map_or(Timestamp::ZERO, until).max(until(&part)));
         Ok(CallerReservation { long, repaid, ticket: Some(ticket), ..CallerReservation::new(self, demand, Ok(part)) })
@@ -197,6 +204,7 @@ impl Payer {
             if unit == Unit::Requests || matches!(denied.denied, Denied::Unreachable { .. }) || !capacity.fits(alone) {
                 return Err(CallerRejection::new(self, *demand, denied.into(), claim));
             }
+            // This is the least that the request can reserve. An estimate is admitted while 10% of the limit is left.
             let min = if may_estimate { alone.amount(unit).min(last_part(&standing)) } else { alone.amount(unit) };
             if has_turn && tried.amount(unit) > min {
                 // The estimate does not fit, so try to reserve the remaining quota instead. That amount may be stale.
@@ -208,7 +216,9 @@ impl Payer {
             let in_flight = ticket.in_flight().amount(unit);
             // The request may fit if the caller's requests in flight on this pod refund all that they hold.
             let may_fit = standing.remaining().saturating_add(in_flight).saturating_sub(standing.debt) >= min;
+            // The caller's other requests are the obstacle if they are older, hold quota, or have the turn.
             let is_behind_own = may_fit && (is_behind_older || in_flight > 0 || (may_estimate && !has_turn));
+            // A lower `max_tokens` is advised only if it can help, which it cannot if the prompt alone does not fit.
             let advice = if is_behind_older {
                 BEHIND_OLDER
             } else if unit == Unit::OutputTokens || demand.prompt < standing.remaining() {
@@ -245,6 +255,7 @@ fn exhausted(CallerDenied { template, denied }: CallerDenied, advice: Option<&'s
 /// Returns the time at which a reservation made now stops counting against any token limit.
 pub(in crate::layer) fn counts_until(permit: &CallerPermit, now: Timestamp) -> Timestamp {
     let of_tokens = permit.charged().filter(|(quota, _)| quota.unit() != Unit::Requests);
+    // Usage in a fixed window ends with it. In a sliding window or a bucket, it counts for a whole span from now.
     let ends = of_tokens.map(|(quota, start)| match quota.for_callers() {
         Some(window) if quota.lookback().is_zero() => window.window_at(start).end(),
         _ => now.plus(span(quota)),

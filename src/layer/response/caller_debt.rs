@@ -30,6 +30,7 @@ async fn repay_from(limit: &Caller, quota: Quota, ticket: &Ticket) -> Result<(),
     loop {
         let now = limit.now();
         let Some(debt) = ticket.debts.find(|debt| debt.quota == quota && debt.due(now) > 0) else { return Ok(()) };
+        // Repay what is due, but no more than the window has left.
         let left = limit.standings().iter().map(Standing::remaining).fold(debt.due(now), u64::min);
         // Claim at least 1, so that a spent window ends the loop with a rejection and its retry time.
         let amount = left.max(1);
@@ -52,6 +53,7 @@ pub(in crate::layer) fn owe_for_span(caller: &Caller, ticket: &Ticket, quota: Qu
 
 /// Records a debt that is forgotten at `until`, and starts its repayment.
 pub(super) fn owe(caller: &Caller, ticket: &Ticket, quota: Quota, amount: u64, until: Timestamp) {
+    // `owe` returns true only for a new debt. One that has only grown already has its task.
     if ticket.debts.owe(quota, amount, until)
         && let Some(runtime) = &ticket.runtime
     {
@@ -76,6 +78,7 @@ async fn repay_until_done(caller: Caller, quota: Quota, until: Timestamp, ticket
 
         let delay = match repay_from(&limit, quota, &ticket).await {
             Ok(()) if left().is_none() => return,
+            // This window has repaid its part, so continue in the next one.
             Ok(()) => first.slice().window_at(now).end().since(caller.now()),
             Err(CallerDenied { denied, .. }) => denied.retry_after().unwrap_or_default(),
         };
@@ -92,15 +95,18 @@ pub(super) fn rejection(denied: CallerDenied, caller: &Caller) -> Rejected {
 pub(super) fn after_debts(mut rejected: Rejected, caller: &Caller, needed: impl Fn(Quota) -> u64) -> Rejected {
     for debt in caller.fleet_debts() {
         let quota = debt.standing.quota;
+        // This is the time until the debt leaves what the request needs, or zero if it may do so now.
         let delay = debt.leaves(needed(quota)).unwrap_or_default().since(caller.now());
         let by_debt = caller.exhausted(debt.standing, delay);
         let is_same_limit = rejected.denied.template == by_debt.template && rejected.denied.denied.by() == quota;
 
+        // A debt in the rejecting limit postpones the retry. One in another limit is reported if it lasts longer.
         match &mut rejected.denied.denied {
             Denied::Exhausted { retry_after, .. } if is_same_limit => *retry_after = delay.max(*retry_after),
             other if other.retry_after().is_some_and(|after| after < delay) => rejected.denied = by_debt,
             _ => continue,
         }
+        // A debt that delays nothing does not replace another explanation.
         if !delay.is_zero() || rejected.explanation.is_none() {
             rejected.explanation = Some(IN_DEBT);
         }

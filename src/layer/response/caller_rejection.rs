@@ -59,6 +59,7 @@ impl<'a> CallerRejection<'a> {
     /// Reports a request that is held back only by reservations that `overruns: repay` would lower.
     pub(in crate::layer) fn report_if_held_by_bounds(&self, observer: &dyn Observer) {
         let Payer { caller, estimates, shown } = self.payer;
+        // `overruns: repay` changes nothing with `reserve: bound`, or in windows of over a minute.
         let has_remedy = estimates.could_repay() && !self.demand.is_strict;
         let fits_long_windows = || {
             caller.standings().iter().all(|standing| {
@@ -84,8 +85,10 @@ impl<'a> CallerRejection<'a> {
         let Denied::Exhausted { standing, .. } = self.denied() else { return false };
         let caller = &self.payer.caller;
 
+        // With its caller's turn, a request needs only its estimate, or at most 10% of the limit.
         let alone = self.demand.alone(Capacity::of(caller.quotas())).amount(standing.quota.unit());
         let needed = if self.demand.is_strict { alone } else { alone.min(last_part(standing)) };
+        // `unspent.amount` is what settled usage leaves of the quota, and the debt gets any refund first.
         caller.unspent().any(|unspent| {
             unspent.standing.quota == standing.quota
                 && unspent.amount.saturating_sub(self.debt) >= needed.max(1)
@@ -95,6 +98,7 @@ impl<'a> CallerRejection<'a> {
 
     /// Returns whether tokens are missing that no pod has reported yet. Usually a peer has just reserved them.
     pub(in crate::layer) fn awaits_report(&self) -> bool {
+        // Such tokens appear as `margin_unreachable`, and the limiter then advises a retry before the window ends.
         matches!(self.denied(), Denied::Exhausted { standing, retry_after }
             if standing.quota.unit() != Unit::Requests && standing.margin_unreachable > 0 && *retry_after < standing.resets_in)
     }
@@ -109,8 +113,10 @@ impl<'a> CallerRejection<'a> {
             Denied::Unreachable { why: Obstacle::PeersSilent, standing, retry_after } => {
                 is_short(standing.quota) || *retry_after < UNREACHABLE_AFTER || may_return()
             }
+            // A peer's reply cannot help a request that is rejected because of the caller's queued requests.
             Denied::Exhausted { standing, .. } if self.rejected.explanation != Some(BEHIND_QUEUED) => {
                 let needed = least_of(self.claim, standing.quota).saturating_add(self.debt);
+                // The usage leaves room for the request, but part of the quota is at a peer that cannot be reached.
                 let is_missing =
                     standing.margin_unreachable > 0 && standing.used.saturating_add(needed) <= standing.limit;
 
@@ -151,6 +157,7 @@ impl Payer {
         let caller = &self.caller;
         let standing = *rejected.denied.denied.standing();
         let estimate = demand.estimate(Capacity::of(caller.quotas()));
+        // Each pod spreads only its own rejections, so it plans with its share of each later slice.
         let share = standing.limit.div_ceil(caller.pods());
         // Any pod can fetch what the requests in flight leave of this window.
         let unspent =
@@ -158,6 +165,7 @@ impl Payer {
         let room = Room { usage: estimate.amount(standing.quota.unit()), now: unspent.max(share), per_slice: share };
         self.estimates.backlogs.spread(caller.id(), &mut rejected.denied.denied, room, caller.now());
 
+        // The later payers were not asked, but a retry is useless before their limits and debts leave room too.
         let least = |quota| least_of(estimate, quota);
         let denied = later.iter().fold(rejected.denied.clone(), |denied, payer| payer.caller.or_later(denied, least));
         let rejected = if denied == rejected.denied { rejected } else { denied.into() };
@@ -167,6 +175,7 @@ impl Payer {
     /// Postpones the retry until this caller's debts leave enough for the request.
     fn after_debts(&self, rejected: Rejected, demand: &Demand) -> Rejected {
         after_debts(rejected, &self.caller, |quota| {
+            // With `reserve: bound` the whole reservation must fit, and otherwise at most 10% of the limit.
             let alone = demand.alone(Capacity::of(self.caller.quotas()));
             if demand.is_strict { alone.amount(quota.unit()) } else { least_of(alone, quota) }
         })

@@ -47,11 +47,13 @@ impl Part {
     fn settle_prompt(&mut self, prompt: u64, min_tokens: u64, may_grow: bool) -> Claim {
         let reserved = self.permit.claim();
         let tokens = prompt.saturating_add(reserved.amount(Unit::OutputTokens));
+        // `min_tokens` is what a provider has counted on arrival. It limits the refund, but never adds to the claim.
         let tokens = tokens.max(min_tokens.min(reserved.amount(Unit::Tokens)));
         let wanted = reserved.with(Unit::InputTokens, prompt).with(Unit::Tokens, tokens);
         let claim = if may_grow { wanted } else { wanted.zip_with(reserved, u64::min) };
 
         self.permit.resize(claim);
+        // The fleet's figures and the older requests that this one has overtaken must see the new amount.
         self.in_flight = self.permit.in_flight();
         self.overtaking.hold(claim);
         wanted.zip_with(claim, u64::saturating_sub)
@@ -109,12 +111,14 @@ impl CallerReservation {
     /// Replaces the prompt's reservation by the tokens that a running stream has reported. `min_tokens` stay reserved.
     pub(super) fn settle_prompt(&mut self, prompt: u64, min_tokens: u64) {
         let (Ok(part), Some(ticket)) = (&mut self.part, &mut self.ticket) else { return };
+        // With `reserve: bound`, the whole bound stays reserved until the response ends.
         if self.demand.is_strict {
             return;
         }
 
         // Only short fixed windows can go into debt and then take a refund. The others are charged at the end.
         let can_owe = part.permit.charged().all(|(quota, _)| is_short(quota) && quota.lookback().is_zero());
+        // If the request's overrun is repaid, its reservation does not grow, and the excess is owed below instead.
         let overrun = part.settle_prompt(prompt, min_tokens, can_owe && self.repaid.is_none());
         if let Some(long) = &mut self.long {
             long.settle_prompt(prompt, min_tokens, false);
@@ -139,6 +143,7 @@ impl CallerReservation {
             (Err((caller, _)), _) => caller.charge(actual),
             (Ok(part), None) => part.settle(actual, ticket),
             (Ok(part), Some((repaid, own))) => {
+                // The known overrun is charged separately, so the reservation is settled with only the rest.
                 let rest = repaid.settle(&self.demand, part.permit.claim(), actual, seen, own);
                 part.settle(rest, ticket);
             }

@@ -85,10 +85,12 @@ impl Repaid {
         seen: Seen,
         ticket: &Ticket,
     ) -> Claim {
+        // Without a final report, only what the response has shown is known. An unreported prompt counts as reserved.
         let shown = Claim::prompt_and_output(seen.prompt.unwrap_or(reserved.amount(Unit::InputTokens)), seen.output);
         let known = if seen.is_reported { actual } else { actual.zip_with(shown, u64::min) };
         self.learn(demand, known, seen, ticket);
 
+        // A stream that has reported its prompt may already have been charged part of the overrun.
         let paid = reserved.zip_with(self.owed, u64::saturating_add);
         self.owe(known.zip_with(paid, u64::saturating_sub), ticket);
         actual.zip_with(self.owed, u64::saturating_sub)
@@ -97,6 +99,7 @@ impl Repaid {
     /// Records a response in the caller's history. `known` is the usage that is not only guessed.
     fn learn(&self, demand: &Demand, known: Claim, seen: Seen, ticket: &Ticket) {
         let now = self.caller.now();
+        // An assumed hit is only a guess, so it uses up one of the caller's few and teaches nothing.
         if seen.is_assumed_hit {
             ticket.update_history(|history| history.record_assumed_hit(now));
             return;
@@ -125,11 +128,13 @@ impl Repaid {
                 history.prompts.record_unreported(demand.parts, history.is_unreported);
             }
             if is_large {
+                // Only large prompts change this flag, so a small request in between cannot clear it.
                 history.is_unreported = is_unreported;
             }
             if is_informative {
                 history.record_output(output.div_ceil(demand.choices.max(1)), now);
             }
+            // An expensive history must outlast the debt, or the caller would repeat the same excess afterwards.
             if is_unreported || exceeds(known) {
                 history.keep(now);
             }

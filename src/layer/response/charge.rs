@@ -125,6 +125,7 @@ impl Charge {
     /// Creates the charge for a request that is subject only to per-caller limits.
     pub fn of_callers(callers: Vec<CallerReservation>, observer: Arc<dyn Observer>, call: (&Call, &Prompts)) -> Self {
         let (call, prompts) = call;
+        // There is no deployment, so a meter without limits supplies the default settings.
         let meter = Arc::new(Meter::new(Metering::default(), Mode::Strict, Vec::new()));
         let reserved = callers.first().map_or(NOTHING, CallerReservation::claim);
         Self::of(Open { callers, ..Open::new(reserved, meter, observer, call, prompts) })
@@ -256,6 +257,7 @@ impl Settle for Charge {
             return;
         }
 
+        // Generation has ended once all choices have, so the time for hidden reasoning stops there.
         open.finished_choices = open.finished_choices.saturating_add(count);
         if open.finished_choices >= open.load.choices {
             open.finished_at = Some(Instant::now());
@@ -290,6 +292,7 @@ impl Settle for Charge {
         let Some(mut open) = self.open.take() else { return };
         let mut spend = open.spend.take();
         let began = open.began;
+        // Settling consumes the permits, so the windows that a poll may have to correct are noted first.
         let correction = open.background_id.take().map(|id| open.correction(id, spend.as_deref()));
 
         // A request that is dropped before any of it was sent is refunded. It counts as cut, unless it had failed.
@@ -373,7 +376,8 @@ impl Open {
 
         let Some(permit) = &mut self.permit else { return };
         let reserved = permit.claim();
-        // The provider's hold on `max_tokens` may overlap with a surcharge on the prompt.
+        // Keep the output's part of the reservation, which is its total less its prompt. The provider's hold on
+        // `max_tokens` may overlap with a surcharge on the prompt, so the estimate's output is the minimum.
         let for_output = |claim: Claim| claim.amount(Unit::Tokens).saturating_sub(claim.amount(Unit::InputTokens));
         let held = self.meter.input_hold(self.max_output);
         let reserved_prompt = reserved.amount(Unit::InputTokens).saturating_sub(held);
@@ -424,6 +428,7 @@ impl Open {
             return (Settlement { outcome: Outcome::Failed, reserved, cost, ..Settlement::default() }, None);
         };
 
+        // The dollars of a background response are not final, because a poll can correct them.
         let cost = spend.as_mut().map(|spend| spend.settle(dollars, !seen.is_in_background(), &*self.observer));
 
         // An estimated prompt may be smaller than the reported one, whose uncached part must still be charged.
@@ -452,12 +457,14 @@ impl Open {
 
     /// Describes the reservations for [`amounts`].
     fn reservation<'a>(&'a self, spend: Option<&'a Spend>, seen: &Observation) -> Reservation<'a> {
+        // All callers have the same demand. It comes from `reported` if none of them has a reservation.
         let reserved_demand = self.callers.first().map(|caller| caller.demand);
         let reported_demand = self.reported.as_ref().map(|reported| reported.demand);
         Reservation {
             claim: self.with_reported_files(seen),
             likely_prompt: self.parts.total().max(self.meter.learned_prompt(&self.sizes).unwrap_or(0)),
             callers_prompt: self.callers.iter().map(|caller| caller.claim().amount(Unit::InputTokens)).min(),
+            // A prompt of 0 counts as unreported, because some streams report that at first.
             may_assume_hit: seen.tally.prompt().unwrap_or(0) == 0 && self.may_assume_hit(),
             max_output: self.max_output,
             choices: self.load.choices,
@@ -502,6 +509,7 @@ impl Open {
             self.observer.estimated(self.reserved, usage.total);
         }
 
+        // A report of no tokens at all would only distort the history.
         if usage.total > 0 {
             // A maximum of 0 marks an API without output, such as embeddings, which says nothing about outputs.
             let output = (self.max_output != Some(0)).then(|| usage.completion.div_ceil(self.load.choices.max(1)));
@@ -520,6 +528,7 @@ impl Open {
         if seen.head.is_failure() {
             return;
         }
+        // `why` is the label in metrics and logs. A response that ended early is not expected to report its usage.
         let (why, cause) = match ending {
             Ending::Unreadable => ("encoded", "is compressed although `accept-encoding: identity` was sent"),
             Ending::Complete if seen.is_implausible => ("lie", "reports implausible token counts"),
@@ -536,6 +545,7 @@ impl Open {
             let path: String = path.chars().take(MAX_SHOWN_PATH).collect();
             self.meter.log_unreported(&path, why, cause);
 
+            // Missing usage matters only if some limit applies to the request.
             let is_limited = has_budgets || !self.callers.is_empty() || self.meter.limits(&Unit::ALL);
             if let Some(deployment) = self.meter.deployment()
                 && is_limited

@@ -37,6 +37,7 @@ impl ChargedWindow {
     pub(super) fn of_tokens(caller: &Caller, permit: Option<&CallerPermit>) -> Vec<Self> {
         let windows = Self::all(caller, permit).filter(|(quota, _)| quota.unit() != Unit::Requests);
         let in_tokens = |(quota, window): (Quota, Self)| {
+            // In a sliding window or a bucket, a charge above the reservation may be a debt, and is not refunded here.
             let max_charged = match permit {
                 Some(permit) if !quota.lookback().is_zero() => permit.claim().amount(quota.unit()),
                 _ => u64::MAX,
@@ -49,6 +50,7 @@ impl ChargedWindow {
     /// Changes a charge, unless its window has ended. The charge may have exceeded the limit, so unlike the rest of a
     /// reservation, a refund must not become this pod's to spend.
     pub(super) fn correct(&self, charged: u64, actual: u64) {
+        // A refund starts from at most `max_charged`. That cap must not turn a refund into a further charge.
         let charged = charged.min(self.max_charged.max(actual));
         if charged == actual {
             return;

@@ -19,11 +19,13 @@ pub(super) struct ChoiceUsage {
 }
 
 impl ChoiceUsage {
+    /// Returns the state for a request's stream. With a single choice, there is nothing to add up.
     pub(super) fn of(call: &Call) -> Self {
         if call.choices <= 1 {
             return Self::default();
         }
 
+        // `n_cmpl` is llama.cpp's other name for `n`.
         let written = ["n_cmpl", "n"].into_iter().find_map(|name| dialect::field(&call.body, name));
         let per_prompt = written.and_then(|n| n.parse::<f64>().ok()).map_or(1, |n| n as u32);
         Self {
@@ -38,6 +40,7 @@ impl ChoiceUsage {
     pub(super) fn add(&mut self, event: &mut Event, ended: u64) -> bool {
         self.ended = self.ended.saturating_add(ended as u32);
         let Report::Told(tally) = event.report else { return false };
+        // This is the number of choices that have ended since the previous report.
         let ended = std::mem::take(&mut self.ended);
         let follows_one_choice = self.unreported > 0 && ended == 1;
         let usage = if follows_one_choice { tally.usage() } else { None };
@@ -53,10 +56,12 @@ impl ChoiceUsage {
             *sum = sum.saturating_add(tokens as u32);
         }
 
+        // Each choice's report repeats its prompt, which is charged only once.
         let repeats = u64::from(self.per_prompt.min(self.reports));
         let [prompts, cached, completion] = self.sums.map(u64::from);
         let prompt = prompts.div_ceil(repeats);
         event.report = Usage { prompt, cached: cached / repeats, completion, total: prompt + completion }.into();
+        // The event does not end the usage while other choices have not reported theirs.
         event.last &= self.unreported == 0;
         self.unreported > 0
     }

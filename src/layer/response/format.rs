@@ -20,6 +20,7 @@ pub fn form(status: StatusCode, headers: &mut HeaderMap, charge: &mut impl Settl
     if status.is_client_error() && status != StatusCode::REQUEST_TIMEOUT {
         charge.finish(Ending::Rejected);
     }
+    // A maximum of 0 marks an API without output, such as embeddings.
     if call.cap == Some(0) && status.is_success() {
         charge.observation().received(0, usage_in_headers(headers));
     }

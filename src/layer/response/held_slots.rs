@@ -45,6 +45,7 @@ impl HeldSlots {
     /// Keeps bytes from the caller until the release. Returns `false` if the upstream has sent too many.
     pub(super) fn withhold(&mut self, bytes: &[u8]) -> bool {
         self.withheld.extend_from_slice(bytes);
+        // The first chunk has the last event and may be long, so it does not count towards `MAX_TRAILING`.
         let start = || (Box::pin(tokio::time::sleep(GRACE)), bytes.len() + MAX_TRAILING);
         let (_, max_length) = self.deadline.get_or_insert_with(start);
         self.withheld.len() <= *max_length

@@ -82,6 +82,7 @@ impl Observation {
             Some(200..=299) => Head::Whole,
             // Gateways in front of a model report their own timeouts with these.
             None | Some(408 | 504 | 524) => Head::Lost,
+            // This leaves out 503 and 529, with which an overloaded upstream declines a request.
             Some(500..=502 | 505..=528 | 530..) => Head::ServerError,
             Some(_) => Head::Declined,
         };
@@ -102,6 +103,7 @@ impl Observation {
                 self.is_implausible = true;
             }
         }
+        // Usage that comes with text, or before more text, is only a running count.
         self.is_usage_final &= text_bytes == 0;
     }
 

@@ -78,6 +78,7 @@ impl LongEvent {
 
             let rest = &bytes[at..];
             let length = rest.iter().position(|byte| matches!(byte, b'\n' | b'\r')).unwrap_or(rest.len());
+            // The prefix is matched byte by byte, because a chunk may end within it.
             at += match self.line {
                 Line::Start(matched) if FIELD_PREFIX.get(matched) == Some(&byte) => {
                     self.line = if matched + 1 == FIELD_PREFIX.len() { Line::Data } else { Line::Start(matched + 1) };
@@ -105,6 +106,7 @@ impl Events {
     pub fn push(&mut self, mut bytes: Bytes, mut keep: impl FnMut(&[u8]) -> bool) -> Bytes {
         let Some(long) = &mut self.long else { return self.push_short(bytes, keep) };
         let Some(end) = long.push(&bytes) else { return bytes };
+        // The result is ignored, because most of the event has already been forwarded.
         keep(long.data.text());
         self.long = None;
 
@@ -116,7 +118,8 @@ impl Events {
     /// Does [`Self::push`] while no long event is in progress. An unfinished event is buffered, or becomes a long one.
     fn push_short(&mut self, mut bytes: Bytes, mut keep: impl FnMut(&[u8]) -> bool) -> Bytes {
         let mut next = None;
-        // Most chunks consist of complete events that are all forwarded, and are not copied.
+        // Most chunks consist of complete events that are all forwarded, and are not copied. `seen` is the length of an
+        // unfinished event from earlier chunks, which has been scanned already. `next` is where the next event ends.
         let seen = self.pending.len();
         let may_hold = self.allowance.resize(if seen > 0 { seen + bytes.len() } else { 0 });
         if seen > 0 {
@@ -150,9 +153,11 @@ impl Events {
             let passes = data.is_empty() || keep(&data);
             match &mut rest {
                 Some(rest) if passes => rest.extend_from_slice(event),
+                // This is the first dropped event, so the bytes before it are copied now.
                 None if !passes => rest = Some(bytes[..start].to_vec()),
                 _ => {}
             }
+            // If the chunk ends with this event's CR, the next chunk may start with its LF.
             self.pending_lf = (end == bytes.len() && bytes[end - 1] == b'\r').then_some(passes);
             start = end;
             next = event_end(&bytes, start, start);

@@ -128,6 +128,7 @@ impl Proxy {
         let route = granted.candidate;
         let served = &*route.to;
 
+        // The proxy adds `stream_options` so that a stream reports its usage. `plain` is the request without that.
         let omits_options = without_options || !served.supports_stream_options();
         let plain = if omits_options { call.without_stream_options() } else { None };
         let sent_call = plain.as_ref().unwrap_or(call);
@@ -164,6 +165,7 @@ impl Proxy {
 
         // Read as much of the body as is needed to classify the response.
         let (mut sent, text) = match sent {
+            // A stream may open with an error event. Holding its first events back lets that count as a failure.
             Ok(answer)
                 if first_events::is_stream(&answer)
                     && (outgoing.has_another_attempt || first_events::has_delay(&answer)) =>
@@ -261,11 +263,13 @@ impl Proxy {
             _ => None,
         };
 
+        // This is set if the provider limits the request's model or tier separately, so that only those pause.
         let of_model = served.model_account(sender.account, model, prompts);
         match &attempt.sent {
             // The request can simply be sent again, so it does not count against the upstream.
             Err(Failure::Unprocessed) => {}
             Err(failure) if failure.is_connection_refused() => route.health.connection_refused(),
+            // A failure before anything was written cannot be the request's fault, so it counts for all callers.
             Err(_) if !attempt.charge.was_written() => route.health.unreachable(),
             Ok(_) if is_throttled_count => route.health.responded(),
             // Only this sender pauses, because a caller can choose a model or an adapter that has to be loaded.
@@ -333,6 +337,7 @@ fn report_start(
 /// Classifies a result. A cause that was found in the body takes precedence over the status.
 fn classify(sent: &Result<UpstreamResponse, Failure>, why: Option<RejectionCause>, charge: &Charge) -> AttemptOutcome {
     match why {
+        // Whatever its real status, this counts like a 402: another deployment may serve the request.
         Some(RejectionCause::UnusableAccount) => AttemptOutcome::of(Ok(StatusCode::PAYMENT_REQUIRED), true),
         Some(RejectionCause::Loading) => AttemptOutcome::Unavailable,
         Some(_) => AttemptOutcome::WrongDeployment,
@@ -379,6 +384,7 @@ fn record(
     let rule = cooldown_rule(&served.configured.failing, status, outcome, pause.is_some());
 
     if let Some(account) = of_model {
+        // A rate limit or a pause concerns only this model. Other results also count for the whole upstream, below.
         let is_throttled = pause.is_some() || (response.is_some() && outcome == AttemptOutcome::Unavailable);
         let rule = if is_throttled { rule } else { None };
         served.accounts.record(Sender { account, ..sender }, rule, pause, is_for_all);
@@ -406,6 +412,7 @@ fn record(
         succeeded();
     } else if let Some(confirmed) = health.failed(sender.id, rule, own_pause) {
         shared_pause = Some(confirmed);
+        // The second caller also confirms the shortage, so the deployment learns the provider's limit from it.
         if let Some(mark) = shortage.and_then(|shortage| shortage.unconfirmed) {
             handle.learn(mark, &[]);
         }
@@ -428,6 +435,7 @@ fn cooldown_rule(
     pauses: bool,
 ) -> Option<Rule> {
     let cooldown = failing.cooldown;
+    // With a configured number of allowed failures, they are counted over one cooldown and need not be consecutive.
     if let Some(allowed) = failing.allowed {
         // As in LiteLLM, an invalid or forbidden request does not count.
         let is_exempt =
@@ -455,6 +463,7 @@ fn cooldown_rule(
 fn retries(failing: &FailoverSettings, sent: &Result<UpstreamResponse, Failure>) -> u32 {
     let status = match sent {
         Ok(response) => response.status(),
+        // A timeout gets the retries that are configured for a 408.
         Err(Failure::Slow) => StatusCode::REQUEST_TIMEOUT,
         Err(_) => return failing.retries,
     };

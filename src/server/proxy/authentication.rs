@@ -78,6 +78,7 @@ impl Proxy {
     fn tenant(&self, head: &Head) -> Tenant {
         let credentials = &self.credentials;
         let headers = &head.parts.headers;
+        // A gateway's users are told apart within its key. Without API keys, each client address is a tenant.
         match head.identity() {
             Some(identity) => Tenant {
                 credential: credentials.hash(&identity.hash),
@@ -91,7 +92,7 @@ impl Proxy {
         }
     }
 
-    /// Returns the sender of an authenticated request.
+    /// Returns the sender of an authenticated request, to which its upstream failures and pauses are attributed.
     pub(super) fn sender(&self, head: &Head, passes_credential: bool) -> Sender {
         // All requests that pass no provider credential share the account 0.
         let account =
@@ -107,6 +108,7 @@ impl Proxy {
             Some(identity) => self.credentials.hash(&identity.id(headers)),
             None => head.tenant.credential,
         };
+        // The configuration decides whether there are other callers, because this pod may not have seen them.
         Sender { id, account, is_only_caller: self.callers.count().saturating_add(self.credentials.count()) == 1 }
     }
 

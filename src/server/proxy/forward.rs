@@ -53,6 +53,8 @@ enum Step {
     FailOverOrReject,
 }
 
+/// Chooses the action after an attempt. An upstream's 429 is not replaced by a rejection, because it already makes the
+/// caller retry.
 fn next_step(attempt: &Attempt) -> Step {
     if attempt.why == Some(RejectionCause::StreamOptions) {
         Step::RetryWithoutOptions
@@ -101,6 +103,7 @@ impl Proxy {
         }
 
         // Measure the request for the limits that apply to it.
+        // A caller's limits per model apply to the canonical name, so an alias does not escape them.
         let charged_model = routes.all().next().map(|backend| backend.configured.charged_model(&call.model));
         let charged_model = charged_model.as_deref().unwrap_or(&call.model);
         let payers = self.callers.payers(head.caller.as_ref(), &head.parts.headers, charged_model);
@@ -165,6 +168,7 @@ impl Proxy {
         // Over HTTP/1, a queued request occupies a whole connection.
         let may_hold_connection =
             head.parts.version < Version::HTTP_2 && payers.slots.iter().any(|(slots, _)| !slots.wait().is_zero());
+        // A long wait therefore takes one of the tenant's upload slots. This resolves if it gets none, or loses it.
         let over_share = async { Box::pin(self.body_reader.ticket(head.tenant).lose_slot()).await };
         let max_waits = || MaxWaits::of(routed.deployments());
 
@@ -187,6 +191,7 @@ impl Proxy {
             call,
             prompts,
             class: identity.and_then(|identity| identity.class(headers)),
+            // All requests without an identity count as one caller.
             caller: Some(identity.map_or(&[][..], |identity| identity.id(headers))),
             sender: sender.id,
             account: sender.account,
@@ -210,7 +215,9 @@ impl Proxy {
         let mut granted = failover.reserve().await;
         // The deployment that just rejected `stream_options`, if any.
         let mut strict_route: Option<&Route<Backend>> = None;
+        // The attempts at the requested model, which show whether it has untried deployments.
         let mut attempts_at_model = 0;
+        // A resend repeats a request that the upstream did not process. A renewal replaces an outdated reservation.
         let mut resends = 0;
         let mut renewals = 0;
 
@@ -293,6 +300,7 @@ impl Proxy {
     ) -> Response<Body> {
         let family = dialect.family();
         let mut response = match sent {
+            // The request can never fit the provider's limit, so the caller gets an error that says so.
             Ok(upstream_response) if why == Some(RejectionCause::ExceedsUpstreamLimit) => {
                 drop(upstream_response);
                 refusal::over_upstreams_limit(&call.model).response(dialect.error_format())
@@ -326,6 +334,7 @@ async fn reserve_caller_quota(
     prompts: &Prompts,
     held: &mut CallerAdmission<'_>,
 ) -> Result<bool, Refusal> {
+    // A request that has queued for its caller's slots may wait here for later windows, so a reload must end that wait.
     let keeps_deadline = held.deadline.is_some();
     tokio::select! {
         biased;
@@ -352,7 +361,9 @@ fn replaces_error(rejection: &Rejection<'_>, attempt: &Attempt) -> bool {
     match rejection {
         // A 401 concerns the proxy's own API key, and would mislead the caller.
         Rejection::Caller(_) => attempt.status() == Some(StatusCode::UNAUTHORIZED),
+        // The pause comes from this very attempt, whose own response says that the model is loading.
         Rejection::Paused(_) if attempt.is_loading() => false,
+        // A spent budget gives the caller no time at which to retry.
         _ => !rejection.is_out_of_budget(),
     }
 }

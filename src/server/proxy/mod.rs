@@ -141,6 +141,7 @@ impl Proxy {
         limiter: &Limiter,
         mut client: impl FnMut(&Deployment) -> Client,
     ) -> Result<(), StartError> {
+        // Each deployment inherits the learned state of the one with its id, and credentials keep their access tokens.
         let before = self.models();
         let previous: BTreeMap<&str, &Backend> =
             before.all().map(|backend| (backend.configured.id.as_str(), backend)).collect();
@@ -166,6 +167,7 @@ impl Proxy {
 
         let models = Models::new(all);
         *self.models.write().ignore_poison() = Arc::new(models);
+        // This comes last, because it also makes queued requests route again, which must find the new models.
         self.callers.set_deployments(deployments);
         Ok(())
     }
@@ -234,6 +236,7 @@ impl Proxy {
                 }
             };
 
+            // On a path without a dedicated dialect, only the path shows which API's errors the client expects.
             let format = if dialect.is_known() { dialect.error_format() } else { error_format(head.parts.uri.path()) };
             self.body_reader.reject(&head.parts, body, refusal, format).await
         }
@@ -300,6 +303,7 @@ impl Proxy {
         })?;
 
         spelling::rename_model(&mut parsed.call, operation, &self.models(), request_head.identity());
+        // The outline is the body without its long values. If it is still long, this lease covers its copies.
         let _outline = ticket.charge_outline(&parsed.call.body).await?;
 
         // Routing removes LiteLLM's fields from the body.
@@ -334,6 +338,7 @@ impl Proxy {
         parsed: &mut Parsed,
         rerouted: Option<Box<Rerouted>>,
     ) -> Result<Forwarded, Refusal> {
+        // The version is read before the settings, so that a reload in between makes the request route again.
         let version = self.callers.versions.latest();
         self.authenticate_again(request_head).await?;
         let head = &request_head.parts;
@@ -372,6 +377,7 @@ impl Proxy {
         // Choose the fallbacks and retries. A deployment from a LiteLLM file makes LiteLLM's request fields apply.
         let call = &mut parsed.call;
         let prompt = &parsed.prompt;
+        // `false` sorts first, so this is the first deployment from a LiteLLM file, or else the first of all.
         let first = routes.all().min_by_key(|backend| backend.configured.access.litellm.is_none());
         let first = first.ok_or_else(|| unknown_model(&call.model))?;
         recipient::check_pattern(head, &call.model, routes, &models)?;
@@ -422,6 +428,7 @@ impl Proxy {
         };
         let mut result = self.exchange(&routed, rerouted).await;
 
+        // A rejection by any of quotum's limits counts for every caller that the request would have been charged to.
         if let Err(refusal) = &mut result
             && refusal.is_by_limit()
         {
@@ -439,6 +446,7 @@ impl Proxy {
 fn check_content_type(headers: &HeaderMap) -> Result<(), Refusal> {
     let Some(content_type) = headers.get(header::CONTENT_TYPE) else { return Ok(()) };
     let media_type = parts::media_type(content_type.as_bytes());
+    // Any type that ends in `+json` is JSON too. A missing or empty type is taken for JSON.
     let (_, suffix) = media_type.split_at(media_type.len().saturating_sub(b"+json".len()));
     let is_json = media_type.eq_ignore_ascii_case(b"application/json") || suffix.eq_ignore_ascii_case(b"+json");
     if media_type.is_empty() || is_json {
@@ -541,6 +549,7 @@ async fn any_other(State(proxy): State<Arc<Proxy>>, request: Request) -> Respons
     if let Some(resource) = resource
         && !has_path_traversal(request.uri().path())
     {
+        // Only a deployment with `auth: passthrough` can send the caller's own credential.
         let has_passthrough = || proxy.models().all().any(|backend| backend.configured.access.is_passthrough);
         if resources::needs_own_credential(&resource, of_google) && !has_passthrough() {
             return unknown(State(proxy), request).await;
@@ -551,6 +560,7 @@ async fn any_other(State(proxy): State<Arc<Proxy>>, request: Request) -> Respons
 
     let dialect = other(path, request.headers());
     let may_name_a_model = matches!(*request.method(), Method::POST | Method::PUT | Method::PATCH);
+    // Endpoints whose usage cannot be metered are served only with `proxy.uncharged`.
     let is_closed = is_uncharged(path) && !proxy.with_uncharged;
     if !may_name_a_model || is_closed || has_path_traversal(path) || !address.is_api_path(request.uri().path()) {
         return unknown(State(proxy), request).await;

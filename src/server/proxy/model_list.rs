@@ -13,6 +13,7 @@ use crate::layer::parts::Operation;
 use crate::layer::{Dialect, Family};
 use crate::server::auth::model_access::ModelAccess;
 
+/// Lists the models that the caller may use, in the format of its client's API.
 pub(super) async fn all(State(proxy): State<Arc<Proxy>>, request: Request) -> Response<Body> {
     // Google's SDKs may leave the version out of a custom base URL.
     if request.headers().contains_key("x-goog-api-client") {
@@ -36,6 +37,7 @@ pub(super) async fn all(State(proxy): State<Arc<Proxy>>, request: Request) -> Re
     })
 }
 
+/// Describes one model. Access is checked first, so a caller cannot find out which forbidden models exist.
 pub(super) async fn one(State(proxy): State<Arc<Proxy>>, params: RawPathParams, request: Request) -> Response<Body> {
     let name = params.iter().find(|(param, _)| *param == "model").map_or("", |(_, name)| name);
     let (mut head, _) = Head::split(request);

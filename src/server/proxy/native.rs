@@ -36,6 +36,7 @@ pub(super) fn stored_path(path: &str) -> Option<&str> {
     let mut rests = path.match_indices('/').map(|(at, _)| &path[at..]);
     let is_in = |rest: &str, name| rest.strip_prefix(name).is_some_and(|end| end.is_empty() || end.starts_with('/'));
     let stored = rests.find(|rest| COLLECTIONS.into_iter().any(|name| is_in(rest, name)))?;
+    // OpenAI has `/files` too, so the rest of the path must show that it is one of Google's.
     (error_format(path) == Some(ErrorFormat::Gemini)).then_some(stored)
 }
 
@@ -58,6 +59,7 @@ pub(super) fn error_format(path: &str) -> Option<ErrorFormat> {
         ["guardrail", "guardrail-checks", "async-invoke", "inference-profiles", "foundation-models"];
 
     let has = |words: &[&str]| path.split(['/', ':']).any(|word| words.contains(&word));
+    // Bedrock's other paths have the form `/model/MODEL/OPERATION`.
     if has(&BEDROCK) || path.split_once("/model/").is_some_and(|(_, rest)| rest.contains('/')) {
         return Some(ErrorFormat::Bedrock);
     }
@@ -76,6 +78,7 @@ pub(super) fn with_key_in_header(mut request: Request) -> Request {
     let uri = format!("{}?{}", request.uri().path(), others.join("&")).parse();
     *request.uri_mut() = uri.unwrap_or_default();
     if let Ok(key) = key {
+        // A key that is already in the header takes precedence.
         request.headers_mut().entry("x-goog-api-key").or_insert(key);
     }
     request

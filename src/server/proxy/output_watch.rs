@@ -123,6 +123,7 @@ impl OutputWatch {
                 self.first_outputs.record(self.is_stream, self.sent.elapsed());
             }
         }
+        // Every chunk is counted, so that silent requests can see that the upstream is serving others.
         if self.progress == Progress::HasOutput {
             self.health.outputs.fetch_add(1, Relaxed);
         }
@@ -133,6 +134,7 @@ impl OutputWatch {
         if self.progress == Progress::Silent {
             self.health.failed(self.caller, self.rule, None);
         }
+        // The body may report the cut more than once, but it counts once.
         if self.progress != Progress::Failed {
             self.progress = Progress::Failed;
             self.outcomes.record(&self.deployment.id, UpstreamOutcome::Cut, None, None);
@@ -176,6 +178,7 @@ impl Body for Watched {
                 *streamed = progress;
                 has_advanced
             }
+            // The response is no stream, so anything but white space is output.
             None => frame.iter().flatten().filter_map(Frame::data_ref).any(|data| !data.trim_ascii_start().is_empty()),
         };
 

@@ -43,6 +43,7 @@ impl<'a> Overrides<'a> {
         limits_models: impl FnOnce() -> bool,
     ) -> Result<Self, BadRequest> {
         let mut fallbacks = Cow::from(&deployment.failing.fallbacks);
+        // `configured` has the fallback rules of the LiteLLM file. Other deployments ignore LiteLLM's request fields.
         let Some(configured) = &deployment.access.litellm else { return Ok(Self { fallbacks, ..Self::default() }) };
         // A wildcard serves many models, so its fallbacks depend on the requested name.
         if deployment.access.wildcard.is_some() && !configured.is_empty() {
@@ -77,6 +78,7 @@ impl<'a> Overrides<'a> {
         if is_disabled {
             fallbacks = Cow::default();
         } else if rules.is_some() || depth.is_some() {
+            // The request's own rules and depth replace the configured ones, and its fallbacks follow from the result.
             let mut own = (**configured).clone();
             own.depth = depth.unwrap_or(own.depth);
             if rules.is_some_and(|rules| !own.set_rules(&rules)) {

@@ -39,6 +39,7 @@ async fn limits(proxy: &Proxy, head: &mut Head) -> Result<Response<Body>, Refusa
 
     let accounts = head.caller.as_ref().map(|caller| caller.accounts(&head.parts.headers, model.as_deref()));
     let accounts = accounts.unwrap_or_default();
+    // Fetch the fleet's usage, because this pod's copy may be outdated.
     Account::refresh(&accounts).await;
 
     let mut response = json_response(json!({"callers": Vec::from_iter(accounts.iter().map(Account::usage))}));

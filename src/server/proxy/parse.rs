@@ -44,6 +44,7 @@ impl Parsed {
             read(buffer.share().slice(start..))
         })?;
 
+        // A large body is searched now, while this still runs on a blocking thread.
         let asks_for_guardrails = (buffer.bytes().len() > LARGE).then(|| call.outline_asks_for_guardrails(&bulk));
         Ok(Self { call, prompt, bulk, asks_for_guardrails, _buffer: buffer })
     }

@@ -21,6 +21,7 @@ use crate::server::upstream::passthrough;
 fn family_of(request: &Parts) -> ApiFamily {
     let path = request.uri.path();
     let headers = &request.headers;
+    // Gemini's error format also covers Vertex AI, whose paths name a project or a publisher.
     match native::error_format(path) {
         Some(ErrorFormat::Bedrock) => ApiFamily::Bedrock,
         Some(_) if path.contains("/projects/") || path.contains("/publishers/") => ApiFamily::Vertex,
@@ -55,6 +56,7 @@ fn is_candidate(request: &Parts, backend: &Backend, models: &Models) -> bool {
             ApiFamily::OpenAi => is_only_origin() || (deployment.is_azure() && has_azure_token(&request.headers)),
             // Groq's paths are those of Azure's v1 API.
             ApiFamily::Azure => deployment.has_openai_path() && !request.headers.contains_key("api-key"),
+            // A path without a project or a publisher looks like Gemini's, even if it is meant for Vertex AI.
             ApiFamily::Gemini => is_only_origin() && may_be_meant(backend, ApiFamily::Vertex, models),
             _ => false,
         }
@@ -63,6 +65,7 @@ fn is_candidate(request: &Parts, backend: &Backend, models: &Models) -> bool {
 /// Returns whether the bearer token has the form of a JWT, or of one of Azure's two kinds of key.
 fn has_azure_token(headers: &HeaderMap) -> bool {
     let token = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()?.rsplit(' ').next());
+    // `eyJ` is the Base64 of `{"`, with which a JWT starts. Azure's keys have 32 or 84 characters.
     token.is_some_and(|token| {
         token.starts_with("eyJ") || (matches!(token.len(), 32 | 84) && token.chars().all(char::is_alphanumeric))
     })
@@ -97,6 +100,7 @@ pub(super) fn check_keys<'a>(
     for deployment in backends.map(|backend| &backend.configured) {
         let headers =
             deployment.access.is_passthrough.then(|| passthrough::passed(&request.headers)).into_iter().flatten();
+        // A key may follow a scheme such as `Bearer`, be quoted, or be one of a list.
         let words = headers.flat_map(|(_, value)| value.as_bytes().split(|byte| b" \t,\"'".contains(byte)));
         // A query is forwarded to every deployment.
         let query = form_urlencoded::parse(request.uri.query().unwrap_or_default().as_bytes());

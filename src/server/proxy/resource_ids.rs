@@ -76,6 +76,7 @@ impl StoredResource {
         }
 
         let under = |kind: &&str| below.strip_prefix(*kind)?.strip_prefix('/');
+        // `named` starts with the id. A request that generates something new is excluded, because it is metered.
         let (named, makes_new) = match GENERATED.iter().find_map(under) {
             Some(named) => (named, method == Method::POST && !named.ends_with("/cancel")),
             None => (by_callers().chain([&CHATS]).find_map(under)?, false),
@@ -88,12 +89,14 @@ impl StoredResource {
 
     /// Like [`StoredResource::of`], for a path in one of Google's collections.
     pub(in crate::server) fn of_google(method: &Method, below: &str) -> Option<Self> {
+        // `named` is what follows the collection's name. A path without it refers to the collection itself.
         let Some((_, named)) = below.get(1..)?.split_once('/') else { return Self::of_collection(method) };
         let id = match *method {
             Method::GET | Method::DELETE | Method::PATCH => named,
             Method::POST => named.strip_suffix("/cancel").or_else(|| named.strip_suffix(":cancel"))?,
             _ => return None,
         };
+        // A blank id could list all objects, and a further segment could be another operation.
         let is_id = id.starts_with(|first: char| first.is_ascii_alphanumeric()) && !id.contains('/');
         is_id.then(|| Self::Existing(id.to_owned()))
     }

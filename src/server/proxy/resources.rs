@@ -112,8 +112,10 @@ impl Proxy {
         // If no upstream gets the credential, the reason is the response, unless a configured account has the resource.
         let has_credential = passthrough::account(&head.headers).iter().any(Option::is_some);
         let (credential_for, withheld) = match self.credential_recipient(&head.headers, meant.iter().copied()) {
+            // The request lacks `x-quotum-key`. That is final if it names a model that is served here.
             Err(refusal) if routes.is_some() => return Err(refusal),
             Err(refusal) => (None, Some(refusal)),
+            // The credential could be meant for several upstreams, so none of them gets it.
             Ok(None) if has_credential && !meant.is_empty() => (None, Some(several_accounts())),
             Ok(None) if routes.is_none() && models.all().any(|backend| backend.configured.access.is_passthrough) => {
                 (None, named.as_deref().map(unknown_model))
@@ -149,11 +151,13 @@ impl Proxy {
                 !needs_credential
             }
         };
+        // Such work can use any model of the account, so the caller's access to models must be unrestricted.
         let runs_a_model = *resource == StoredResource::New && resource_ids::runs_a_model(to.path);
         if runs_a_model {
             access.check_unrestricted()?;
             self.callers.check_labels(caller, &head.headers)?;
         }
+        // `known` is the deployment at which the resource was last found, if it is cached.
         let (mut candidates, known) = match (resource, &named) {
             (StoredResource::Existing(id), _) => {
                 (accounts(access.backends().filter(is_usable), to), self.holders.of(id))
@@ -163,6 +167,7 @@ impl Proxy {
                 let of_model = routes.ok_or_else(|| unknown_model(model))?.all().filter(is_usable);
                 (accounts_for_new(of_model, to).into_iter().take(1).collect(), None)
             }
+            // The request may be meant for the caller's own account, so it must not go to a configured one.
             (_, None) if withheld.is_some() => (Vec::new(), None),
             (_, None) => match accounts_for_new(access.backends().filter(is_usable), to) {
                 accounts if accounts.len() > 1 => return Err(several_accounts()),
@@ -197,6 +202,7 @@ impl Proxy {
             let is_sure = is_alone || known.as_ref() == Some(&backend.configured.id);
             let within = if is_sure { Duration::MAX } else { SEARCH_TIMEOUT };
             let sent = match tokio::time::timeout(within, sending).await.unwrap_or(Err(Failure::Slow)) {
+                // During a search, a short success may be an error in disguise, which must not end the search.
                 Ok(upstream_response)
                     if !is_sure && upstream_response.body().size_hint().exact().is_some_and(|bytes| bytes <= SHORT) =>
                 {
@@ -216,6 +222,7 @@ impl Proxy {
                 if let StoredResource::Existing(id) = resource {
                     self.holders.insert(id, &backend.configured.id);
                 } else if runs_a_model && of_google.is_some() {
+                    // A cache at Google uses tokens that no limit is charged for, which operators are warned of.
                     backend.limits.meter.log_unreported(to.path, "silent", "has created a cache");
                     self.telemetry.unmetered(&backend.configured.id, to.path);
                 }
@@ -293,6 +300,7 @@ fn resource_not_found(resource: &StoredResource) -> Refusal {
     Refusal::invalid(StatusCode::NOT_FOUND, message, None, Some("not_kept"))
 }
 
+/// Converts an upstream's response into the caller's. Its body fails if the upstream stays idle for too long.
 fn into_response(upstream_response: Response<Body>, backend: &Backend) -> Response<Body> {
     let (mut head, body) = upstream_response.into_parts();
     strip_response_headers(&mut head.headers, body.size_hint().exact(), backend);

@@ -65,6 +65,7 @@ impl Proxy {
             quotes.flatten().map(|quote| quote.least_cost()).min().unwrap_or_default()
         };
         if tokenizers != [None; 2] && !payers.reject_any_count(&demand(&prompts), least_cost) {
+            // These are the tenant's permits to tokenize on a blocking thread.
             let turns = || self.body_reader.turns(head.tenant);
             prompts = prompts.counted(dialect, call, bulk, tokenizers.into_iter().flatten(), turns).await;
         }

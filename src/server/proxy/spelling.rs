@@ -11,6 +11,7 @@ use crate::server::routing::models::Models;
 
 /// Renames the request's model. Access rules, limits and records then all see the configured name.
 pub(super) fn rename_model(call: &mut Call, operation: Option<Operation>, models: &Models, caller: Option<&Identity>) {
+    // A limited model must not escape its limits under another spelling that an unlimited wildcard matches.
     let name = match operation {
         Some(Operation::CountBedrockTokens) => profile_for(&call.model, models, ModelAccess::new(models, caller)),
         _ => models.limited_name(&call.model),
@@ -42,6 +43,7 @@ fn profile_for(model: &str, models: &Models, access: ModelAccess<'_>) -> Option<
         return None;
     }
 
+    // Prefer a deployment that is configured with such a profile, and then try the id under each region's prefix.
     let configured = models.all().map(|backend| &backend.configured);
     let named = configured.filter(|deployment| {
         profile_model(deployment.upstream_model.as_ref().unwrap_or(&deployment.model)) == Some(model)

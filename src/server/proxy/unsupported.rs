@@ -41,6 +41,8 @@ pub(super) fn unknown_url(head: &Parts, with_uncharged: bool) -> Refusal {
     let method = &head.method;
     let path = head.uri.path();
     let endpoint = ApiPath::of(path).endpoint;
+    // `proxy.uncharged` opens all requests for batches, but only `POST` for the other unmetered APIs. So the setting is
+    // suggested only where it would help.
     let unmetered = if !is_uncharged(endpoint) {
         None
     } else if method != Method::POST && !is_batch(endpoint) {

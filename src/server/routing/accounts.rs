@@ -33,6 +33,7 @@ impl AccountHealth {
         is_for_all: bool,
     ) {
         let own = pair(sender.account, sender.id);
+        // A cooldown always applies only to this sender. A response that does not count towards one ends it.
         match rule {
             Some(_) => self.0.failed_alone(own, rule, None),
             None => self.0.succeeded(own, self.0.epoch()),

@@ -60,10 +60,12 @@ impl Backend {
         limits.has_default_wait = configured.has_default_wait;
 
         let supports_stream_options = AtomicBool::new(configured.stream_options);
+        // With passthrough, the pauses belong to the callers' own credentials, which a reload does not change.
         let accounts = match previous {
             Some(previous) if configured.access.is_passthrough => Arc::clone(&previous.accounts),
             _ => Arc::default(),
         };
+        // The times to the first output describe one model at one upstream, so any other starts without them.
         let has_same_model = |previous: &&Self| {
             previous.configured.upstream == configured.upstream
                 && previous.configured.upstream_model == configured.upstream_model
@@ -86,6 +88,7 @@ impl Backend {
     pub(in crate::server) fn model_for(&self, call: &Call, routed: &str) -> Option<Cow<'_, str>> {
         let Deployment { model, upstream_model, access, dollars, .. } = &*self.configured;
         if let Some(wildcard) = &access.wildcard {
+            // `resolve` replaces one of LiteLLM's own names, such as `claude-opus-latest`, with the provider's.
             return wildcard.upstream_model(routed).map(|name| dollars.resolve(&name).map_or(name.into(), Cow::from));
         }
         let own = upstream_model.as_deref().or_else(|| (*model != call.model).then_some(model));

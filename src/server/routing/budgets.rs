@@ -87,6 +87,7 @@ impl Backend {
     /// Returns the other limits that an attempt exceeds, which it can only in a dry run.
     pub(in crate::server) fn exceeded_limits(&self, slot: Option<&Slot>) -> Vec<(Owner, String)> {
         let standings = (self.configured.mode == Mode::Observe).then(|| self.limits.handle.standings());
+        // A debt is usage beyond this pod's rights, which the fleet's known usage may not show yet.
         let exceeded =
             standings.iter().flatten().filter(|standing| standing.debt > 0 || standing.used > standing.limit);
         let quotas = exceeded.map(|standing| Some(standing.quota));

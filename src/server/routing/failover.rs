@@ -54,6 +54,7 @@ impl AttemptOutcome {
             Err(_) if !was_written => return Self::Unavailable,
             Err(_) => return Self::Failed,
         };
+        // A 408 may be a gateway's timeout, behind which the model has run.
         match status {
             401..=404 => Self::Misconfigured,
             429 => Self::Unavailable,
@@ -236,6 +237,7 @@ impl<'a> Failover<'a> {
         let model = self.search.model();
         let retried = self.retried();
         if matches!(outcome, AttemptOutcome::Unavailable | AttemptOutcome::Failed) && retried < retries {
+            // A retry first goes to a deployment that has not been tried yet, which needs no backoff.
             let granted = self.search.next().await;
             // Moving a request that was not executed to an untried deployment is not a retry.
             if granted.is_none() || !outcome.is_unexecuted() {
@@ -245,6 +247,7 @@ impl<'a> Failover<'a> {
                 return granted;
             }
 
+            // Four doublings reach `MAX_BACKOFF`, and the cap keeps the shift from overflowing.
             let backoff = (INITIAL_BACKOFF * (1 << retried.min(4))).min(MAX_BACKOFF);
             let requested = retry_after.filter(|delay| *delay <= MAX_RETRY_AFTER).unwrap_or_default();
             tokio::time::sleep(requested.max(backoff)).await;
@@ -299,6 +302,7 @@ impl<'a> Failover<'a> {
         // The status of the failure is not known yet, so assume the one that allows the most retries.
         let retries =
             retries.unwrap_or_else(|| failing.retries_after.values().copied().fold(failing.retries, u32::max));
+        // Attempts at a fallback are not counted, so any second deployment of it is taken to be untried.
         let (routes, earlier) =
             if model.rank == 0 { (Some(self.routes), earlier) } else { (self.models.get(model.name), 0) };
 

@@ -147,6 +147,8 @@ impl Health {
         let mut state = self.create();
         let now = Instant::now();
 
+        // An earlier silence continues only if there has been no output since. Only the part of this wait after it is
+        // added, but this request's own wait may be longer than the sum.
         let earlier = state.silence.filter(|silence| silence.outputs == outputs);
         let extended = earlier.map_or(Duration::ZERO, |earlier| earlier.length + (now - earlier.until.max(sent)));
         let length = extended.max(now - sent);
@@ -173,6 +175,7 @@ impl Health {
     pub(in crate::server) fn unreachable(&self) {
         let mut state = self.create();
         if !state.connections.is_open() {
+            // `probes` outlasts a successful connection, so the delay keeps growing until the upstream responds.
             let delay = (INITIAL_PROBE_DELAY * (1 << state.connections.probes)).min(MAX_PROBE_DELAY);
             state.connections.open(Instant::now(), delay);
         }
@@ -208,6 +211,7 @@ impl Health {
         // A success closes the shared breaker and this caller's own, but not those of other callers.
         let was_open = state.shared.is_open();
         state.shared = Breaker::default();
+        // Failures that are counted over a window outlast a success, unless they have already opened the breaker.
         if was_open || !state.tally.outlasts_success(now) {
             state.tally = Tally::default();
         }
@@ -223,6 +227,7 @@ impl Health {
             }
         }
 
+        // Expired records are removed at intervals, so that not every success scans them all.
         if left(state.next_sweep, now).is_none() {
             state.callers.retain(|_, record| record.expires > now);
             state.next_sweep = Some(now + MAX_PROBE_DELAY);
@@ -245,6 +250,7 @@ impl Health {
     ) -> Option<Duration> {
         let mut state = self.create();
         let now = Instant::now();
+        // Failures are numbered, so that a later success can show which of them were no outage.
         let number = self.failures.fetch_add(1, Ordering::Relaxed) + 1;
         state.count_for_caller(caller, number, rule, pause, now);
         if let Some(rule) = rule {
@@ -331,6 +337,7 @@ impl State {
         if let Some(rule) = rule
             && record.tally.add(caller, rule, now) > rule.allowed
         {
+            // The count starts again for the next cooldown.
             record.tally = Tally::default();
             record.breaker.open(now, rule.cooldown.unwrap_or(INITIAL_PROBE_DELAY));
         }
@@ -341,10 +348,12 @@ impl State {
 
     /// Counts a failure towards the shared breaker.
     fn count_for_all(&mut self, caller: u64, rule: Rule, now: Instant) {
+        // The tally is put back below, unless the breaker opens for a whole cooldown, which resets the count.
         let mut tally = std::mem::take(&mut self.tally);
         tally.add(caller, rule, now);
         tally.counts.retain(|caller, _| self.is_evidence(*caller, now));
 
+        // `worst` is the number of failures of the caller that has the most.
         let total = tally.total();
         let worst = tally.counts.values().copied().max().unwrap_or(0);
 

@@ -66,6 +66,7 @@ impl Models {
     /// Removes a prefix that Google would not get, so that a pattern cannot serve a limited model under a longer name.
     pub(in crate::server) fn google_name<'a>(&self, name: &'a str) -> &'a str {
         let bare = without_google_prefix(name);
+        // The prefix stays if the whole name is configured, or if the bare name is not served.
         if !self.named.contains_key(name) && self.get(bare).is_some() { bare } else { name }
     }
 
@@ -85,6 +86,7 @@ impl Models {
     fn limited_name_at(&self, unlimited: &Deployment, name: &str) -> Option<String> {
         let sent = unlimited.access.wildcard.as_ref()?.upstream_model(name)?;
         let id = normalized(&sent);
+        // Whether `deployment`, selected by the name `other`, limits the same model in the same account.
         let limits = |deployment: &Deployment, other: &str| {
             let of_pattern = deployment.access.wildcard.as_ref().and_then(|wildcard| wildcard.upstream_model(other));
             deployment.is_limited()
@@ -92,7 +94,8 @@ impl Models {
                 && of_pattern.is_none_or(|model| normalized(&model) == id)
         };
 
-        // Limited patterns have no entry in the index.
+        // Limited patterns have no entry in the index, so the id is also tried under the prefixes that they may expect.
+        // `route` is the prefix of `name` that the wildcard removes.
         let route = name.strip_suffix(&sent).unwrap_or_default();
         let spelled = [route, "", "models/", "google/"].into_iter().map(|prefix| format!("{prefix}{id}"));
         self.limited.get(&id).into_iter().flatten().cloned().chain(spelled).find(|other| {

@@ -52,6 +52,7 @@ impl Candidate for Route<Backend> {
 
     fn enter(&self, request: &Request<'_>, model: &str, has_waited: bool) -> Availability {
         let accounts = accounts(&self.to, request, model);
+        // A pause may have begun during the wait. It is checked first, so that a paused request claims no probe.
         if has_waited && let Some(paused) = pause(self, request, accounts) {
             return paused;
         }

@@ -164,6 +164,7 @@ fn turns(weights: &[u32]) -> Vec<usize> {
     let mut weights: Vec<i64> = weights.iter().map(|weight| i64::from(*weight)).collect();
     let total: i64 = weights.iter().sum();
     if total > MAX_SCHEDULE_LEN {
+        // No weight is rounded down to 0, which would take its deployment out of the schedule.
         for weight in &mut weights {
             *weight = (*weight * MAX_SCHEDULE_LEN / total).max(1);
         }
@@ -176,6 +177,7 @@ fn turns(weights: &[u32]) -> Vec<usize> {
         return (0..weights.len()).collect();
     }
 
+    // In each turn, every deployment earns its weight. The one with the most credit is chosen, and pays the total.
     let total: i64 = weights.iter().sum();
     let mut credits = vec![0; weights.len()];
     let mut turns = Vec::new();

@@ -19,9 +19,11 @@ where
         let id = deployment.handle.deployment();
         let is_callers_budget =
             matches!(&rejection, Rejection::Budget(blocked) if matches!(blocked.owner(), Some(Owner::Caller(_))));
+        // A stopping pod delays the retry of a queued request until about when it would have been served.
         let at_turn = |after| retry::turn_after_stop(deployment, &self.reserver).map_or(after, |turn| turn.max(after));
 
         let mut refusal = match rejection {
+            // `Selector::rejection` never returns a cooldown.
             Rejection::Cooldown => return None,
             Rejection::Caller(rejection) => {
                 let (rejected, claim) = rejection.finish(metrics);
@@ -53,6 +55,7 @@ where
         };
 
         refusal::set_standings(&mut refusal.headers, &deployment.handle.standings(), family);
+        // A rejection by the caller's own budget does not concern the deployment, so it names none.
         if !is_callers_budget {
             refusal::set_deployment(&mut refusal.headers, id);
         }

@@ -13,11 +13,13 @@ use crate::{Denied, Handle, Obstacle, Unit};
 
 /// Corrects the limiter's retry time by what only the admission path knows: expected refunds, and earlier rejections.
 pub(super) fn correct(denied: &mut Denied, deployment: &Deployment, handle: &Handle, reserver: &Reserver<'_>) {
+    // This pod is stopping. A request that was not queued can retry soon, because it may reach another pod.
     if let Denied::Unreachable { why: Obstacle::Leaving, retry_after, .. } = denied {
         *retry_after = turn_after_stop(deployment, reserver).unwrap_or(RETRY_ELSEWHERE.min(*retry_after));
     }
 
     let request = &reserver.request;
+    // There are no prospects if the quota that rejected the request is no longer in force.
     let Some(prospects) = handle.prospects(denied.by(), deployment.meter.peers_idle_after()) else { return };
     match denied {
         Denied::Unreachable { why: Obstacle::PeersSilent, retry_after, .. } => {
@@ -26,6 +28,7 @@ pub(super) fn correct(denied: &mut Denied, deployment: &Deployment, handle: &Han
                 (*retry_after).min(if prospects.has_lost_peer { MAX_OBEYED_DELAY } else { UNREACHABLE_AFTER });
         }
         Denied::Exhausted { standing, retry_after } => {
+            // In a token bucket, the recent usage bounds the refunds that can still come.
             let standing = &prospects.bucket_usage.unwrap_or(**standing);
             let unit = standing.quota.unit();
             let mut outlook = deployment.meter.outlook(request.call, request.prompts);
@@ -39,6 +42,7 @@ pub(super) fn correct(denied: &mut Denied, deployment: &Deployment, handle: &Han
                 prospects.queued.amount(unit).saturating_sub(unused(prospects.queued_without_estimate.amount(unit)));
             let queued = prospects.queued.with(unit, queued);
 
+            // `lent` is the quota that peers have fetched from this pod, and `back` is the sum of the expected refunds.
             // A small unused part may only be an error of the estimate, and the peers' requests may have ended.
             let at_peers = if usage <= claim / 2 { unused(prospects.lent) } else { 0 };
             outlook.back = outlook.back.with(unit, outlook.back.amount(unit).saturating_add(at_peers));
@@ -64,6 +68,7 @@ pub(super) fn correct(denied: &mut Denied, deployment: &Deployment, handle: &Han
                 *retry_after = (*retry_after).min(deployment.meter.time_to_refunds());
             }
 
+            // Postpone the retry to the first slice that this caller's earlier rejected requests have not filled.
             let room =
                 Room { usage, now: left(standing).unwrap_or(0).saturating_add(usage), per_slice: prospects.per_slice };
             let caller = (request.class, request.caller, request.sender, request.account);
@@ -78,11 +83,13 @@ pub(super) fn correct(denied: &mut Denied, deployment: &Deployment, handle: &Han
 pub(super) fn turn_after_stop(deployment: &Deployment, reserver: &Reserver<'_>) -> Option<Duration> {
     let Deployment { handle, meter, .. } = deployment;
     let request = &reserver.request;
+    // A pod that can still queue requests is not stopping.
     if !reserver.was_queued() || handle.can_queue() {
         return None;
     }
 
     let usage = meter.outlook(request.call, request.prompts).likely;
+    // This is the usage of this request and of all that were rejected before it, which were ahead of it.
     let queued = {
         let mut drained = deployment.drained.lock().ignore_poison();
         *drained = drained.zip_with(usage, u64::saturating_add);
@@ -95,6 +102,7 @@ pub(super) fn turn_after_stop(deployment: &Deployment, reserver: &Reserver<'_>) 
     let for_quota = handle.recent_usage().into_iter().filter_map(|standing| {
         let unit = standing.quota.unit();
         let slices = standing.quota.slices();
+        // This many slices are needed after the current one. The first of them starts after `resets_in`.
         let later = rounds(unit, slices.amount) - standing.remaining() as f64 / slices.amount as f64;
         (later > 0.0).then(|| standing.resets_in.as_secs_f64() + (later.ceil() - 1.0) * slices.length().as_secs_f64())
     });
@@ -102,6 +110,7 @@ pub(super) fn turn_after_stop(deployment: &Deployment, reserver: &Reserver<'_>) 
         .slots()
         .map(|slots| rounds(Unit::Requests, slots.limit().into()) * meter.time_to_refunds().as_secs_f64());
 
+    // The slowest limit decides. SDKs replace a delay above `MAX_OBEYED_DELAY` by a short backoff.
     let seconds = for_quota.chain(for_slot).fold(RETRY_ELSEWHERE.as_secs_f64(), f64::max);
     Some(Duration::from_secs_f64(seconds.min(MAX_OBEYED_DELAY.as_secs_f64())))
 }

@@ -26,6 +26,7 @@ impl Meter {
         let sizes = self.sizes(prompts);
         let learned = self.densities(prompts);
         let capacity = self.capacity(&[Unit::Tokens, Unit::InputTokens]);
+        // `by_size` is the estimate of the files from their size, and `unseen` that of content stored at the upstream.
         let [text, images, by_size, unseen] = KINDS.map(|kind| sizes.expected_of(kind, &learned));
         let has_files = sizes.of[Kind::Files as usize] > 0;
         let files = if has_files { self.files(prompts, by_size, capacity) } else { FileTokens::default() };
@@ -47,11 +48,13 @@ impl Meter {
         let least_text =
             if self.metering.cached_input.is_some() { 0 } else { lower(&sizes, Kind::Text, text).min(bound) };
 
+        // `sizes.tokens` is input that is given as token ids, which needs no estimate.
         let sum = |parts: &[u64]| parts.iter().fold(sizes.tokens, |sum, part| sum.saturating_add(*part));
         PromptTokens {
             bound: most,
             expected: sum(&[text, images, unseen]).max(uncached).saturating_add(files.expected).min(most),
             estimated: sum(&[text, images, guessed, files.on_arrival]).min(bound),
+            // Estimates are slightly above the mean, so only 80% of the text's estimate must fit.
             least: sum(&[least_text - least_text / PROMPT_TOLERANCE_DIVISOR, files.least.min(bound)]),
         }
     }
@@ -66,6 +69,7 @@ impl Meter {
         let expected = by_size.max(by_pages).min(history.most_for_files(capacity));
 
         let files = FileTokens { expected, ..FileTokens::default() };
+        // At a provider that counts on arrival, only a bound or counted pages are reserved in full. Bytes give a guess.
         if self.metering.reserve == Reserve::Bound {
             let bound = prompts.bound_of_files(self.image_rule);
             FileTokens { on_arrival: bound, least: bound, ..files }

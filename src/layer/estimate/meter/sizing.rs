@@ -61,6 +61,7 @@ impl<'a> Sizing<'a> {
         // The count includes this request's own choices.
         let waiting = self.meter.slow_start.waiting.load(Ordering::Relaxed).wrapping_sub(self.call.choices);
         let behind = if waiting == 0 { 0 } else { self.meter.slow_start.not_ahead_of(self.class, self.ticket.get()) };
+        // Requests that have arrived since may not be in a queue yet, so `ahead` caps the count to leave them out.
         self.meter.flight.sum().choices.saturating_add(waiting.saturating_sub(behind).min(self.ahead))
     }
 
@@ -70,6 +71,7 @@ impl<'a> Sizing<'a> {
             return None;
         }
 
+        // A provider that counts on arrival refunds nothing, so its total tokens get no surcharge, except for files.
         let raised = estimate.zip_with(self.unproven(), u64::max);
         let claim = self.meter.keep_final_unless_files(self.prompts, estimate, raised);
 
@@ -112,6 +114,7 @@ impl<'a> Sizing<'a> {
         let in_flight = meter.flight.sum();
         let claim = self.claim(self.queued_estimate());
 
+        // The usage that some reservations will probably be settled at, by the mean of recent responses.
         let likely = |load: Load| {
             let prompt = (load.bound as f64 * mean.density) as u64;
             let cached = (load.bound as f64 * mean.cached_density) as u64;
@@ -145,9 +148,12 @@ impl<'a> Sizing<'a> {
         let prompt = meter.prompt(prompts);
         let parts = meter.parts(prompts);
         let history = meter.history.parts();
+        // The cap of 5% never takes the prompt below its expected tokens, or below those of its new files.
         let files = history.of_new_files(parts).min(history.most_for_files(for_input));
         let prompt = prompt.bound.min(prompt.expected.max(files).max(for_input / SMALL_REQUEST_DIVISOR)).min(for_input);
 
+        // `default_max_tokens` is no bound, so a request without `max_tokens` is allowed twice as much.
+        // `weighted` is the number of output tokens that fit into the limit on total tokens, given their weight.
         let max_tokens = call.cap.unwrap_or(meter.metering.default_max_tokens.saturating_mul(2));
         let weighted = meter.capacity(&[Unit::Tokens]) / meter.counting.output;
         let floor = meter.metering.default_max_tokens.min(weighted.min(for_output) / UNPROVEN_OUTPUT_DIVISOR);
@@ -200,6 +206,7 @@ impl Meter {
         }
 
         let prompt = claim.amount(Unit::InputTokens);
+        // The hold is clamped to the limit, but a prompt that exceeds the limit by itself is not lowered.
         claim.with(Unit::InputTokens, prompt.saturating_add(held).min(self.capacity(&[Unit::InputTokens])).max(prompt))
     }
 
@@ -209,6 +216,7 @@ impl Meter {
             return reserved;
         }
 
+        // The surcharge is not stored, so it is taken to be all that exceeds the present estimate.
         let estimate = self.claim_by(call, prompts, self.history.long_output());
         self.keep_final_unless_files(prompts, reserved, reserved.zip_with(estimate, u64::min))
     }
