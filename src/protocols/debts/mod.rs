@@ -120,6 +120,7 @@ impl Account {
     fn apply(&mut self, reset: Reset) {
         self.own.retain(|debt| debt.since > reset.at.plus(EPSILON));
         self.suspended_until = Timestamp::ZERO;
+        // This makes the next round send its messages without waiting for the repeat interval.
         self.repeat_at = Timestamp::ZERO;
         self.reset = Some(reset);
     }
@@ -131,6 +132,7 @@ impl Account {
         self.reset.take_if(|reset| now.since(reset.at) >= RESET_LIFETIME);
 
         let owed = self.owed_here(now);
+        // Reports continue for their lifetime after the debt has ended, so that a lost one does not hide the end.
         if owed.total() > 0 {
             self.report_until = now.plus(REPORT_LIFETIME);
         }
@@ -197,6 +199,7 @@ impl Debts {
             return false;
         }
 
+        // With `window_end` at `now`, no window has repaid anything yet.
         own.push(Debt { quota, amount, since: now, until, paid: 0, window_end: now });
         true
     }
@@ -208,6 +211,7 @@ impl Debts {
 
         let paid = debt.due(at).min(max);
         debt.amount -= paid;
+        // Count what this window has repaid, because it repays at most the debt's limit. A new window starts at 0.
         debt.paid = debt.paid(at) + paid;
         debt.window_end = debt.slice().window_at(at).end();
 
@@ -235,6 +239,7 @@ impl Debts {
         account.apply(Reset { at, is_own: true });
     }
 
+    /// Stores a peer's report in place of its previous one, or applies its reset.
     pub(crate) fn handle(&mut self, from: ReplicaId, message: DebtMessage, now: Timestamp) {
         let (DebtMessage::Report(key, _) | DebtMessage::Reset(key, _)) = message;
         if self.accounts.len() >= MAX_ACCOUNTS && !self.accounts.contains_key(&key) {
@@ -248,6 +253,8 @@ impl Debts {
                 account.reports.push(Report { from, owed, expires: now.plus(REPORT_LIFETIME) });
             }
             DebtMessage::Reset(_, at) => {
+                // A reset applies once. It is remembered only for `RESET_LIFETIME`, so an older one may have been
+                // applied.
                 if now.since(at) < RESET_LIFETIME && account.reset.is_none_or(|last| last.at < at) {
                     account.apply(Reset { at, is_own: false });
                 }

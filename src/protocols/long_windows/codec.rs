@@ -43,10 +43,12 @@ impl Message {
 
                 let Status { wants_reply, is_active, is_settled, is_blocking, counts_you, .. } = *status;
                 let flags = [wants_reply, is_active, is_settled, is_blocking, counts_you];
+                // The leading `true` is the flag that says that the fields of the succession follow.
                 let more = status.succession.map(|succession| {
                     [true, succession.lacks_members, succession.would_inherit, succession.has_your_share]
                 });
                 let flags = flags.into_iter().chain(more.into_iter().flatten());
+                // The first flag becomes the lowest bit.
                 out.numbers([flags.rev().fold(0, |bits, flag| bits << 1 | u64::from(flag))]);
 
                 if let Some(Succession { epoch, successor, predecessor, .. }) = status.succession {
@@ -262,6 +264,7 @@ impl Decoder<'_> {
         let caller = [self.word()?, self.word()?];
 
         let index = usize::try_from(self.number()?).ok()?;
+        // The next unused index introduces a new window, whose fields follow.
         if index == self.periods.len() {
             let limit = self.word()?;
             let unit = self.number()?.try_into().ok()?;
@@ -274,6 +277,7 @@ impl Decoder<'_> {
 
     fn writer(&mut self) -> Option<Writer> {
         let index = usize::try_from(self.number()?).ok()?;
+        // The next unused index introduces a new writer, whose id follows.
         if index == self.writers.len() {
             let writer = self.word()?;
             self.writers.push(writer);
@@ -317,6 +321,7 @@ impl Decoder<'_> {
             std::array::from_fn(|bit| flags >> bit & 1 == 1);
 
         let mut succession = None;
+        // The first of these flags is unset if the sender's release does not pass shares on.
         if let [true, lacks_members, would_inherit, has_your_share] = more {
             let epoch = self.word()?;
             let successor = self.number()?;
@@ -363,6 +368,7 @@ impl Decoder<'_> {
 
         let owners = pods.iter().filter(|(_, is_owner)| *is_owner).map(|(id, _)| *id).collect();
         let share = Share { among: pods.iter().map(|(id, _)| *id).collect(), parts, owners, epoch };
+        // Reject a share without parts or with more than the whole, which the arithmetic on shares does not allow for.
         (1..=share.among.len() as u64).contains(&parts).then_some(share)
     }
 

@@ -50,6 +50,7 @@ impl Loans {
 
     /// Returns how much of a loan from the peer is new.
     pub(super) fn receive(&mut self, ask: u64, loan: Loan) -> u64 {
+        // The peer has had all loans below `oldest` acknowledged, so that bound replaces their entries in the set.
         self.oldest = self.oldest.max(loan.oldest);
         self.credited = self.credited.split_off(&self.oldest);
         let is_new = ask >= self.first_ask && loan.number >= self.oldest && self.credited.insert(loan.number);

@@ -168,6 +168,7 @@ impl Range {
 
     /// Returns the lowest and the highest caller hash in the range.
     pub(super) fn bounds(&self) -> (u64, u64) {
+        // The mask of the bits that the range does not fix. Each level fixes 4, and the last one leaves none.
         let free = u64::MAX.checked_shr(4 * u32::from(self.depth)).unwrap_or(0);
         (self.prefix & !free, self.prefix | free)
     }

@@ -138,6 +138,8 @@ impl Open {
 
     /// Stops new proposals, because some pod is borrowing.
     pub(super) fn pause_proposals(&mut self, now: Timestamp) {
+        // Each call extends the pause, but only up to `MAX_PAUSE` from its start, so that usage is confirmed
+        // eventually.
         let since = self.pause.map_or(now, |pause| pause.since);
         let until = now.plus(PAUSE).min(since.plus(MAX_PAUSE));
         self.pause = Some(Pause { since, until });

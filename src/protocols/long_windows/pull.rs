@@ -89,6 +89,7 @@ pub(super) fn reply(table: &Table, id: u64, range: Range, hash: u64) -> Message 
         return Message::Page { id, next: Next::Nothing, records: Vec::new() };
     }
 
+    // One row more than a page shows whether the range has more.
     let mut records: Vec<Record> = table.records(range).take(PAGE + 1).collect();
     // A hash of 0 means that the requester has no rows in the range, so splitting cannot find equal parts.
     let max_depth = if hash == 0 { PARALLEL_DEPTH } else { Range::MAX_DEPTH };
@@ -100,6 +101,7 @@ pub(super) fn reply(table: &Table, id: u64, range: Range, hash: u64) -> Message 
         Next::More
     };
 
+    // The requester fetches the parts separately, and only those that differ, so that reply needs no rows.
     records.truncate(if next == Next::Parts { 0 } else { PAGE });
     Message::Page { id, next, records }
 }

@@ -23,6 +23,7 @@ impl LongQuota {
         let span = |quota: Quota, at| (quota.unit(), quota.window_at(at).start(), quota.window_at(at).end());
         let coinciding =
             earlier.iter().filter(|other| instants.iter().any(|at| span(**other, *at) == span(slice, *at)));
+        // The amount is replaced by a constant, so that a quota stays equal to itself when its amount changes.
         Self::is_long(slice).then(|| Self { limit, slice: slice.with_amount(1), number: coinciding.count() as u8 })
     }
 

@@ -65,6 +65,7 @@ impl Rows {
         let refunded = known.refunded.max(copy.refunded);
 
         // Proposing lowers `unproposed` without changing the counters, so of two equal copies the lower is newer.
+        // If each copy is ahead in one counter, neither describes the merged row, and zero is the safe value.
         let newest = [known, copy].into_iter().filter(|row| row.counters() == (charged, refunded));
         let unproposed = newest.map(|row| row.unproposed).min().unwrap_or(0);
         self.set(Row { writer: copy.writer, charged, refunded, unproposed });
@@ -102,6 +103,7 @@ impl Place {
     /// Returns this pod's share of `left`. The first members get the remainder of the division.
     fn share_of(&self, left: i128) -> i128 {
         let Some((members, before)) = self.rank else { return 0 };
+        // Only one part can get a remainder. Any further parts are rounded down.
         let inherited = clamp(left) / members * (self.parts - 1);
         (share_by_rank(clamp(left), members, before) + inherited).into()
     }
@@ -151,6 +153,7 @@ impl Own {
         let share = place.share_of(i128::from(limit) - self.counted(rows));
         let is_full = rows.get(place.writer).charged >= MAX_CHARGED;
         let spare = if is_full { 0 } else { clamp(share - i128::from(self.pending(rows, place.writer))) };
+        // Usage that was charged without a check can leave the fleet with less than this pod's share and credit.
         spare.saturating_add(self.credit).min(clamp(self.left(rows, limit)))
     }
 
@@ -188,6 +191,7 @@ impl Own {
         if row.charged < MAX_CHARGED {
             let unproposed = row.unproposed.saturating_sub(amount);
             rows.set(Row { refunded: row.refunded.saturating_add(amount), unproposed, ..row });
+            // What exceeds the unproposed usage comes out of the proposed usage.
             self.proposed = self.proposed.saturating_sub(amount.saturating_sub(row.unproposed));
             self.unchecked = self.unchecked.saturating_sub(amount);
         }
@@ -195,15 +199,18 @@ impl Own {
 
     /// Takes over a predecessor's pending usage, whose rows have been merged, and its bound on the confirmed usage.
     pub(super) fn inherit(&mut self, rows: &mut Rows, writer: Writer, pending: u64, bound: Option<u64>) {
+        // Both are upper bounds on the same amount, so the lower one holds.
         self.frozen = self.frozen.into_iter().chain(bound.map(i128::from)).min();
 
         let row = rows.get(writer);
         let pending = pending.min(MAX_CHARGED);
         if pending > 0 && row.charged < MAX_CHARGED {
+            // `counted` subtracts `inherited` from the rows' proposed usage, so that must include the predecessor's.
             for other in rows.0.iter_mut().filter(|other| other.writer != writer) {
                 other.unproposed = 0;
             }
-            // Pending usage must never grow by more than `charged`: objections and the log rely on that.
+            // Pending usage must never grow by more than `charged`: objections and the log rely on that. So the amount
+            // is charged and refunded at once, which leaves the usage unchanged.
             rows.set(Row { charged: row.charged + pending, refunded: row.refunded.saturating_add(pending), ..row });
             self.inherited = self.inherited.saturating_add(pending);
         }
@@ -220,6 +227,7 @@ impl Own {
     pub(super) fn confirm(&mut self, row: Row) {
         self.proposed = 0;
         self.inherited = 0;
+        // Only the unproposed usage is still pending, and the unchecked usage is a part of that.
         self.unchecked = self.unchecked.min(row.unproposed);
     }
 

@@ -40,14 +40,17 @@ impl Share {
     /// Returns this share's place in an account. Without an owner it ranks last, and so never gets a remainder.
     pub(super) fn place(&self, key: &AccountKey, writer: Writer) -> Place {
         let members = self.among.len() as u64;
+        // A share with several owners takes the rank of the first.
         let first = self.owners.iter().map(|id| key.position_of(*id)).min();
         let rank = |first| self.among.iter().filter(|id| key.position_of(**id) < first).count() as u64;
         Place { writer, rank: Some((members, first.map_or(members - 1, rank))), parts: self.parts }
     }
 
-    /// Reduces this share so that it is within `equal` in every account. Returns whether that took anything away.
+    /// Reduces this share so that it is within `equal` in every account, and adopts its epoch. Returns whether that
+    /// took anything away.
     pub(super) fn restrict(&mut self, equal: &Self) -> bool {
         self.epoch = equal.epoch;
+        // Whether this share includes the part that this pod itself got, and not only inherited ones.
         let is_own = equal.owners.is_subset(&self.owners);
         // One part of a division among these pods, or among more, is already small enough.
         if is_own && self.parts == 1 && equal.among.is_subset(&self.among) {
@@ -69,9 +72,11 @@ impl Share {
     pub(super) fn plus(self, other: Self) -> Self {
         // Use the division among more pods, because its parts are the smaller ones.
         let (mut sum, other) = if self.among.len() >= other.among.len() { (self, other) } else { (other, self) };
+        // An owner's rank holds only in the division that it came from.
         if sum.among == other.among {
             sum.owners.extend(other.owners);
         }
+        // No share can be more than all the parts of its division.
         sum.parts = (sum.parts + other.parts).min(sum.among.len() as u64);
         // An epoch of 0 marks a share that cannot be passed on.
         sum.epoch = if sum.epoch == other.epoch { sum.epoch } else { 0 };

@@ -49,6 +49,7 @@ impl Stream {
         self.entries = self.entries.split_off(&(acked.min(self.copied) + 1));
         self.compacted_len = self.compacted_len.min(self.entries.len());
 
+        // Compact again only after the stream has doubled, so that the cost per entry stays constant.
         if self.entries.len() >= COMPACT_FROM.max(2 * self.compacted_len) {
             let mut later = BTreeSet::new();
             let entries = std::mem::take(&mut self.entries).into_iter().rev();
@@ -63,6 +64,8 @@ impl Stream {
         let mut keys = BTreeSet::new();
         for (count, (position, key)) in self.entries.range(from + 1..).enumerate() {
             keys.insert(*key);
+            // Repeated entries add nothing to a message, so the second test bounds the number of entries that are
+            // scanned.
             if keys.len() > BATCH || count >= BATCH * BATCH {
                 return Span { from, to: position - 1 };
             }

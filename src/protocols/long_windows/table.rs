@@ -84,14 +84,17 @@ impl Table {
             return result;
         }
 
+        // `change` has written to `new`, so the account did not exist.
         if new != Rows::default() {
             self.accounts.insert(key, new);
             *self.counts.entry(key.period).or_default() += 1;
             self.expires = self.expires.into_iter().chain([key.period.expires()]).min();
         }
 
+        // A row with both counters at zero is not stored, so this change has created it.
         self.rows += usize::from(before.charged == 0 && before.refunded == 0);
         self.writers.insert(writer);
+        // A range's hash is the sum of its rows' hashes, so the difference updates it.
         self.add_hash(&key, after.hash().wrapping_sub(before.hash()));
         if let Some(journal) = &mut self.journal {
             journal.add((key, writer), is_urgent);
@@ -127,6 +130,8 @@ impl Table {
             return Vec::new();
         }
 
+        // Continue where the previous call stopped. At the end of the table, `swept` becomes `None` and the scan
+        // restarts.
         let mut keys = self.accounts.range(self.swept.unwrap_or(AccountKey::first_at(0))..).map(|(key, _)| *key);
         let expired: Vec<AccountKey> = keys.by_ref().take(max).filter(|key| key.period.expires() <= now).collect();
         self.swept = keys.next();
@@ -134,6 +139,7 @@ impl Table {
         for key in &expired {
             let rows = self.accounts.remove(key).unwrap_or_default();
             for row in rows.iter() {
+                // Subtract the row's hash from the sum of its range.
                 self.add_hash(key, record(*key, row).hash().wrapping_neg());
             }
             self.rows -= rows.iter().count();

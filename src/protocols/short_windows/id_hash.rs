@@ -43,6 +43,7 @@ impl Hasher for Product {
 
     #[inline]
     fn finish(&self) -> u64 {
+        // Only the high half of the product depends on the high bits of the id.
         (self.0 >> 64) as u64
     }
 }

@@ -122,6 +122,7 @@ impl CallerMailbox {
         // `seat.end` is exclusive, so the last window with a share is the one that contains the millisecond before.
         let lasts = |seat: &Arc<Seat>| {
             let last = Timestamp::from_unix_ms(seat.end.unix_ms().saturating_sub(1));
+            // An account stays open for `EPSILON`, the maximum clock error, after its window ends.
             windows.iter().chain([&WindowLength::MINUTE]).any(|window| now < window.window_at(last).end().plus(EPSILON))
         };
 
@@ -169,6 +170,7 @@ impl CallerMailbox {
         self.leaving.as_ref()
     }
 
+    /// Keeps this replica from beginning its own handoff before `until`.
     pub(crate) fn postpone_handoff(&mut self, until: Timestamp) {
         self.handoff_from = self.handoff_from.max(until);
     }

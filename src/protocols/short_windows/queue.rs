@@ -44,6 +44,7 @@ impl Queue {
         decided: &mut Vec<(Ticket, Result<(), RejectReason>)>,
         messages: &mut Vec<(usize, CallerOp)>,
     ) -> bool {
+        // The number of local requests before any is rejected. If there were some, no peer is the only requester.
         let before = self.requests.len();
         self.requests.retain(|parked| {
             let is_refused = account.shortfall(parked.amount) >= denial.min_shortfall;

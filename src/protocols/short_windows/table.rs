@@ -59,6 +59,7 @@ impl AccountTable {
     /// callers of the previous window, which starts at `before`, so that a flood of new callers cannot displace them.
     pub(super) fn open(&mut self, name: AccountKey, before: Timestamp, max_callers: usize) {
         // `kept` is the number of callers in the previous window. `was_contended` is `None` if this one was not there.
+        // If that window has already expired, both come from the list of its callers that outlives the accounts.
         let (kept, was_contended) = if self.expired.start == before && !self.expired.all.is_empty() {
             let ExpiredWindow { all, contended, .. } = &self.expired;
             let was_present = all.binary_search(&name.caller).is_ok();

@@ -156,6 +156,7 @@ impl Peers {
 
     /// Returns the latest ticket of this replica that all live peers have seen.
     pub(super) fn seen(&self) -> Ticket {
+        // A peer counts as having seen none (0) until both snapshots have arrived. Without live peers, all are seen.
         self.live().map(|peer| if peer.is_synced() { peer.seen } else { 0 }).min().unwrap_or(Ticket::MAX)
     }
 
@@ -186,6 +187,7 @@ impl Peers {
             let holding = reported.copied().unwrap_or_default();
             taken.held += u64::from(holding.held);
             if peer.state.is_silent() {
+                // A silent peer may have started requests up to its share since its last report.
                 let unused = if peer.has_share { u64::from(share.saturating_sub(holding.held)) } else { 0 };
                 taken.held += unused;
                 taken.silent += u64::from(holding.held) + unused;
@@ -196,7 +198,7 @@ impl Peers {
         }
 
         // A small limit gives each replica a share of zero. So in a long outage, a caller that holds no slot on a live
-        // peer is left one. The caller 0 is a deployment.
+        // peer is left one. The caller 0 is a deployment. The outage is long once all silent peers are forgotten.
         if self.fails_over && key.caller != 0 && taken.held == taken.silent && !self.has_unreachable() {
             taken.held = taken.held.min(limit.saturating_sub(1).into());
             taken.silent = taken.held;
@@ -228,6 +230,7 @@ impl Peers {
     /// Returns how many slots this replica keeps as spares while it is idle: its part by rank
     /// (docs/internals/algorithm.md section 2).
     pub(super) fn idle_share(&self, key: Key, limit: u32) -> u32 {
+        // The order depends on the semaphore, so that the remainders of different limits go to different replicas.
         let position = |id: Id| (mix(hash(id) ^ mix(mix(key.limit ^ mix(0)) ^ key.caller)), id);
         let before = self.members().filter(|(id, _)| position(*id) < position(self.me)).count() as u64;
         if self.has_share { share_by_rank(limit.into(), self.members().count() as u64, before) as u32 } else { 0 }
@@ -266,6 +269,7 @@ impl Peers {
     /// Returns the replicas that divide a limit, and whether each is live. A new one cannot join the roster while a peer
     /// is silent, so in a long outage it counts without that. Otherwise a rollout would leave all to the silent peer.
     fn members(&self) -> impl Iterator<Item = (Id, bool)> {
+        // In a long outage, all silent peers are `Forgotten` and none is still `Unreachable`.
         let counts_new = self.has_silent() && !self.has_unreachable();
         let counts = move |peer: &Peer| match peer.state {
             State::New | State::Closed => false,

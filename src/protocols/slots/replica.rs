@@ -117,6 +117,7 @@ impl Semaphores {
     pub(crate) fn configure(&mut self, limits: &BTreeMap<Key, Limit>, now: Timestamp) {
         self.advance(now);
 
+        // A deployment that is no longer listed stops keeping spares, so its semaphore is deleted once it is unused.
         for semaphore in self.semaphores.values_mut() {
             semaphore.keeps_share = false;
         }
@@ -142,6 +143,7 @@ impl Semaphores {
             return Outcome::Decided(Err(Rejection::Unavailable));
         }
 
+        // Apply the limit first. A changed one can release spares, or start older requests ahead of this one.
         self.semaphores.entry(key).or_default().limit = limit.slots;
         self.serve(key);
 
@@ -184,6 +186,7 @@ impl Semaphores {
     pub(crate) fn await_recovery(&mut self, id: RequestId) {
         if let Some(request) = self.requests.get_mut(&id) {
             request.deadline = request.deadline.max(self.now.plus(RECOVERY_WAIT));
+            // The timer of a request that may no longer queue runs to its deadline, so it must move too.
             if request.is_expired {
                 self.timers.remove(&(request.due, id));
                 request.due = request.deadline;
@@ -230,11 +233,15 @@ impl Semaphores {
             let running = u64::from(semaphore.own.running);
             figures.running += running;
             figures.waiting += u64::from(semaphore.waiting);
+            // Until this replica is ready, its waiting requests have no tickets and are not in the queue.
             figures.fleet_waiting += semaphore.queued_requests().max(semaphore.waiting as usize) as u64;
 
             let Taken { held, spares, silent, .. } = self.peers.taken(*key, semaphore.limit);
             let max_held = self.peers.max_held(semaphore.limit);
+            // Slots are out of reach because they are left to silent peers, or because a minority may hold only its
+            // share. The two overlap, so the larger number counts.
             figures.unreachable += silent.max((semaphore.limit - max_held).into());
+            // Peers' spares are released on demand, so they leave room for this replica's requests.
             let free = u64::from(semaphore.limit).saturating_sub(held - spares);
             figures.uncovered += running.saturating_sub(free.min(max_held.into()));
         }
@@ -282,6 +289,7 @@ impl Semaphores {
     /// Adds a request to its queue, and sends the ticket to all live peers.
     pub(super) fn take_ticket(&mut self, id: RequestId, count: u32, is_spare: bool) {
         let ticket = self.next_ticket();
+        // The request may already have been decided, or have a ticket.
         let Some(request) = self.requests.get_mut(&id).filter(|request| request.ticket.is_none()) else { return };
 
         let key = request.key;
@@ -289,6 +297,7 @@ impl Semaphores {
         let entry = Entry { count, limit: semaphore.limit, is_spare };
         request.ticket = Some(ticket);
         semaphore.enqueue(ticket, self.peers.me, entry);
+        // A request that may not queue is rejected if it does not fit once all peers have seen this ticket.
         if request.is_expired {
             semaphore.expired.insert(ticket, ticket);
         }
@@ -322,6 +331,8 @@ impl Semaphores {
             if request.deadline <= self.now {
                 self.decide(id, Err(self.rejection(key)));
             } else {
+                // The time to queue is over, but a rejection must be certain. The request waits until the peers have
+                // seen its ticket, or until its deadline.
                 request.due = request.deadline;
                 request.is_expired = true;
                 self.timers.insert((request.due, id));
@@ -340,6 +351,7 @@ impl Semaphores {
         let is_full = self.semaphores.get(&key).is_some_and(|semaphore| {
             let Taken { held, spares, silent, .. } = self.peers.taken(key, semaphore.limit);
             let running = held - spares - silent;
+            // `free` is `None` if the requests in the queue need more than the running ones leave.
             running + u64::from(semaphore.own.running) >= semaphore.limit.into() || semaphore.free(running).is_none()
         });
 
@@ -359,6 +371,7 @@ impl Semaphores {
 
     /// Starts or rejects a request, unless it has been decided already.
     fn decide(&mut self, id: RequestId, decision: Result<(), Rejection>) {
+        // A ticket for spares has no client, so its decision is not reported.
         if let Some((_, false)) = self.remove_request(id, decision.is_ok()) {
             self.decisions.push_back((id, decision));
         }
@@ -375,6 +388,7 @@ impl Semaphores {
         self.timers.remove(&(due, id));
         self.tickets.remove(&ticket);
         semaphore.expired.remove(&ticket);
+        // A request without a ticket is in no queue. It is an ordinary one, for one slot.
         let (count, is_spare) =
             semaphore.dequeue(ticket, self.peers.me).map_or((1, false), |entry| (entry.count, entry.is_spare));
 
@@ -410,9 +424,11 @@ impl Semaphores {
     /// Brings a semaphore up to date after any change.
     pub(super) fn serve(&mut self, key: Key) {
         let Some(semaphore) = self.semaphores.get(&key) else { return };
+        // Without slots or tickets of its own, this replica has nothing to release or decide.
         if semaphore.own.held > 0 || semaphore.waiting > 0 || semaphore.spare_ticket.is_some() {
             let taken = self.peers.taken(key, semaphore.limit);
             self.release_spares(key, taken);
+            // A decision changes the queue and the slots held, which can allow further ones.
             while self.decide_tickets(key, taken) {
                 self.release_spares(key, taken);
             }
@@ -431,13 +447,17 @@ impl Semaphores {
     /// Releases all spares if a ticket needs them, and otherwise those that the replica should not keep.
     fn release_spares(&mut self, key: Key, taken: Taken) {
         let Some(semaphore) = self.semaphores.get_mut(&key) else { return };
+        // A replica that is starting or leaving keeps no spares either.
         let is_short = semaphore.free(taken.held).is_none() || !self.is_ready || self.is_leaving;
         let running = semaphore.own.running;
 
         if semaphore.own.held > running {
             let share = if semaphore.keeps_share { self.peers.idle_share(key, semaphore.limit) } else { 0 };
+            // After a request that could not wait was rejected, one spare is kept for its retry, even beyond the share.
             let wanted = share.max(running + u32::from(self.now < semaphore.extra_spare_until));
+            // `allows_one` grants a caller one slot in a long outage, even if this replica's share is zero.
             let allowed = if is_short { 0 } else { self.peers.max_held(semaphore.limit).max(taken.allows_one.into()) };
+            // This only lowers `held`, because gaining a slot needs a ticket. Running requests always keep theirs.
             semaphore.own.held = semaphore.own.held.min(wanted).min(allowed).max(running);
         }
 
@@ -460,13 +480,16 @@ impl Semaphores {
         let me = self.peers.me;
         let seen = self.peers.seen();
         let may_start = self.peers.may_start(self.now);
+        // In a long outage, a caller may get one slot beyond a share of zero, on the replica with the oldest ticket.
         let may_start_one = taken.allows_one && semaphore.fitting(taken.held).next().is_some_and(|(_, id)| id == me);
         let max_held = self.peers.max_held(semaphore.limit).max(may_start_one.into());
 
         let mut room = max_held.saturating_sub(semaphore.own.held);
         let mut decided = Vec::new();
+        // The newest of this replica's tickets that fits, or 0 for none. Only later ones can be rejected below.
         let mut last_fitting = 0_u64;
         for (ticket, _) in semaphore.fitting(taken.held).filter(|(_, id)| *id == me) {
+            // The room that would remain, or `None` if the ticket would take this replica beyond what it may hold.
             let left = semaphore.entry(ticket, me).and_then(|entry| room.checked_sub(entry.count));
             // In the minority, a ticket beyond this replica's share gains nothing by waiting, so it counts as unfit.
             if left.is_none() && self.peers.is_outvoted() {
@@ -486,6 +509,7 @@ impl Semaphores {
         // Reject one at a time, because the removal of a ticket for spares can make room for the next one.
         let may_return = taken.doubtful > 0 && semaphore.free(taken.held - taken.doubtful).is_some();
         let is_certain = taken.spares == 0 && !semaphore.has_spare_tickets_of_peers() && !may_return;
+        // `expired` has the tickets that may no longer queue, each with the ticket that all peers must have seen first.
         let first_unfit = semaphore.expired.range(last_fitting.saturating_add(1)..).next();
         if is_certain
             && let Some((ticket, awaited)) = first_unfit

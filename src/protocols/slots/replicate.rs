@@ -41,6 +41,7 @@ impl Semaphores {
     /// Updates the members and their reachability. Call it at every tick, and before any other method after a pause.
     pub(crate) fn set_view(&mut self, view: &View, now: Timestamp) {
         let now = self.advance(now);
+        // The digest of the live replicas before this update, so that a change can be announced below.
         let digest = self.peers.digest();
         let mut has_changed = self.peers.has_share != view.has_share || self.peers.fails_over != view.fails_over;
 
@@ -48,6 +49,7 @@ impl Semaphores {
         self.peers.fails_over = view.fails_over;
         self.peers.is_retired = view.is_retired;
         self.round_trip = view.round_trip;
+        // Keep the time at which discovery first finished, from which a new replica's wait for its peers is measured.
         self.discovered_at = self.discovered_at.or(view.is_discovered.then_some(now));
 
         let mut missing: BTreeSet<Id> = self.peers.all.keys().copied().collect();
@@ -83,9 +85,11 @@ impl Semaphores {
     /// Applies a peer's message. The peer must be in the view.
     pub(crate) fn handle_message(&mut self, from: Id, message: &Message, now: Timestamp) {
         let now = self.advance(now);
+        // The latest of this replica's tickets that all live peers had seen before this message.
         let seen_before = self.peers.seen();
         let Some(peer) = self.peers.all.get_mut(&from) else { return };
         let changes = peer.stream.receive(message, now);
+        // The peer's latest ticket before this message. A later one needs a `Seen` in reply.
         let latest_before = peer.latest;
 
         let mut keys = BTreeSet::new();
@@ -107,17 +111,20 @@ impl Semaphores {
                 }
                 Change::Update { key, .. } => _ = keys.insert(*key),
                 Change::Seen(_) | Change::Synced(_) => {}
+                // A reset, a new view or a departure concerns every semaphore.
                 _ => affects_all = true,
             }
         }
 
         let seen = self.peers.seen();
+        // Rejections that waited for the peers to reply once more can now be decided.
         while let Some(recheck) = self.rechecks.first_entry().filter(|recheck| *recheck.key() <= seen) {
             keys.insert(recheck.remove());
         }
         if affects_all {
             self.serve_all();
         } else {
+            // Besides the changed semaphores, serve those with a ticket that all peers have only now seen.
             let tickets = self.tickets.range(seen_before.saturating_add(1)..);
             let newly_seen = tickets.take_while(|(ticket, _)| **ticket <= seen);
             keys.extend(newly_seen.filter_map(|(_, id)| Some(self.requests.get(id)?.key)));
@@ -225,7 +232,7 @@ impl Semaphores {
         self.peers.all.get(&id).and_then(|peer| peer.holdings.get(&key)).map_or(0, |holding| holding.held)
     }
 
-    /// Returns whether the peer's state or its right to a share has changed.
+    /// Updates a peer's state from the view. Returns whether that state or its right to a share has changed.
     fn update_peer(&mut self, id: Id, has_share: bool, is_reachable: bool, interval: Duration) -> bool {
         let Some(peer) = self.peers.all.get_mut(&id) else { return false };
         // Check the silence so far first. After a pause of this process, the peer may have forgotten this replica.
@@ -235,6 +242,7 @@ impl Semaphores {
         let current = peer.next_state(is_reachable, self.now);
         let has_changed = peer.has_share != has_share || after_silence != peer.state || current != peer.state;
 
+        // A silent peer that loses its share has been replaced, and its successor may already hold slots.
         if after_silence.is_silent() && peer.has_share && !has_share {
             self.peers.replaced_until = self.now.plus(REMEMBERED_FOR);
         }
@@ -243,6 +251,7 @@ impl Semaphores {
             peer.reached_at = self.now;
         }
 
+        // Pass through the silent state, so that a peer that is live again after it gets a new snapshot.
         self.set_state(id, after_silence);
         self.set_state(id, current);
         has_changed
@@ -254,6 +263,7 @@ impl Semaphores {
         let Some(peer) = self.peers.all.get_mut(&id).filter(|peer| peer.state != state) else { return };
         let was_remembered = peer.state.is_remembered();
         peer.state = state;
+        // With 0, the sequence numbers continue after the discarded changes.
         peer.stream.restart(0);
 
         if was_remembered != state.is_remembered() {
@@ -274,7 +284,9 @@ impl Semaphores {
 
     /// Restarts the stream to a live peer with this replica's whole state.
     fn send_snapshot(&mut self, id: Id) {
+        // The snapshot has `own`, so bring `published` up to date with it first.
         self.publish_changed();
+        // This ticket is in no queue. The peer's `Seen` for it shows that the whole snapshot has arrived.
         let snapshot = self.next_ticket();
         let digest = self.peers.digest();
         let me = self.peers.me;
@@ -309,8 +321,10 @@ impl Semaphores {
         }
     }
 
+    /// Applies one of a peer's changes to the copy of its state, and to the queues. It starts or rejects no request.
     fn apply(&mut self, from: Id, change: Change) {
         let Some(peer) = self.peers.all.get_mut(&from) else { return };
+        // The tickets of a peer that does not count are only stored. `set_state` queues them when it counts again.
         let is_queued = peer.state.is_remembered();
         let mut dequeue = |ticket: Ticket, key: Key| {
             self.semaphores.get_mut(&key).and_then(|semaphore| semaphore.dequeue(ticket, from));
@@ -339,6 +353,7 @@ impl Semaphores {
                 peer.latest = peer.latest.max(ticket);
             }
             Change::Update { key, ticket, holding } => {
+                // The ticket is 0, which matches none, if only the slots have changed.
                 if let Some((key, _)) = peer.tickets.remove(&ticket) {
                     dequeue(ticket, key);
                 }
@@ -374,6 +389,7 @@ impl Semaphores {
             return;
         }
 
+        // The tickets can be rejected only once all peers have seen this new one, which is in no queue.
         let recheck = self.next_ticket();
         for (_, awaited) in self.semaphores.entry(key).or_default().expired.range_mut(tickets) {
             *awaited = recheck;
@@ -403,6 +419,7 @@ impl Semaphores {
 
     /// Asks for the part of this replica's share that is free, in each deployment's semaphore.
     fn refill_spares(&mut self) {
+        // Without a live peer, a ticket needs no reply, so spares would save nothing.
         if self.now < self.refill_at || self.peers.live().next().is_none() {
             return;
         }
@@ -412,6 +429,7 @@ impl Semaphores {
         let keeping = self.semaphores.iter().filter(|(_, semaphore)| semaphore.keeps_share);
         let lacking = keeping.filter_map(|(key, semaphore)| {
             let share = self.peers.idle_share(*key, semaphore.limit).min(self.peers.max_held(semaphore.limit));
+            // Ask for nothing while some ticket does not fit, and otherwise only for slots that no ticket needs.
             let free = semaphore.free(self.peers.taken(*key, semaphore.limit).held)?;
             let missing = share.saturating_sub(semaphore.own.held);
             Some((*key, free.min(missing.into()) as u32))

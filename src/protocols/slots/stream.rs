@@ -65,6 +65,7 @@ impl Stream {
     /// Handles a message, and returns its changes that are new and in order.
     pub(super) fn receive<'a>(&mut self, message: &'a Message, now: Timestamp) -> &'a [Change] {
         let acknowledged = message.received.saturating_sub(self.first);
+        // Ignore an acknowledgement that is outdated, or that covers changes which were never queued.
         if (1..=self.queue.len() as u64).contains(&acknowledged) {
             let count = acknowledged as usize;
             self.queue.drain(..count);
@@ -101,6 +102,7 @@ impl Stream {
         self.owes_ack || self.sent < self.due.min(WINDOW)
     }
 
+    /// Returns the next message, with the changes that are due or only an acknowledgement, and records it as sent.
     pub(super) fn poll_transmit(&mut self, now: Timestamp) -> Option<Message> {
         if !self.has_transmit() {
             return None;

@@ -110,6 +110,7 @@ pub(super) struct Members {
 
 impl Members {
     pub(super) fn new(me: PodId) -> Self {
+        // The id 0 is reserved for `NO_WRITER`.
         let fresh_writer = fold(me).max(1);
         let succession = Some(Succession::default());
         Self {
@@ -159,6 +160,7 @@ impl Members {
     /// Returns whether some shares are out of reach for longer than a moment: a member is unreachable, or no pod has
     /// a share or is about to get one.
     pub(super) fn is_held_back(&self) -> bool {
+        // Some pod will get a share once all listed pods are known, provided that one of them stays.
         let has_prospect = self.view.is_complete && (!self.view.is_retired || self.others().any(Peer::stays));
         let has_shares = self.own.is_active || self.others().any(|peer| peer.stays() && peer.is_active());
         self.is_stalled() || !(has_shares || has_prospect)
@@ -177,7 +179,9 @@ impl Members {
     /// Returns whether this pod may accept a peer's proposal. Whoever gets a share from this pod must see it too.
     pub(super) fn accepts_proposals_of(&self, id: PodId) -> bool {
         let status = self.peers.get(&id).and_then(|peer| peer.status);
+        // A retired pod that still has its share keeps it for a successor, which might not see the proposal.
         let is_offering = self.view.is_retired && self.share.is_some();
+        // A peer that no longer counts this pod as a member does not need its acceptance, and is never refused.
         status.is_some_and(|status| !status.counts_you || (status.digest == self.own.digest && !is_offering))
     }
 
@@ -198,6 +202,7 @@ impl Members {
 
     /// Returns the writer id for a change of this pod's row. An id that the peers have not confirmed is given up.
     pub(super) fn begin_write(&mut self) -> Writer {
+        // A pod takes its share only after the peers have confirmed a reused id. Before that, only its own is safe.
         if !self.own.is_active && !self.has_written {
             self.set_writer(self.fresh_writer);
         }
@@ -209,6 +214,7 @@ impl Members {
     /// Applies the roster's view. A new peer's cursor starts at `position`, and `next_id` is the id of this pod's next
     /// request.
     pub(super) fn apply(&mut self, view: View, position: u64, next_id: u64) {
+        // The members that were missing before this view.
         let missing = self.missing();
 
         for seen in &view.peers {
@@ -226,18 +232,22 @@ impl Members {
             });
             peer.is_reachable = seen.is_reachable;
             let state = if seen.is_leaving { State::Leaving } else { State::Staying };
+            // A draining peer never becomes a member again. Any other change restarts the pull, because a leaving
+            // member is removed when its pull is done, and an earlier pull may lack its last rows.
             if peer.state != state && peer.state != State::Draining {
                 peer.state = state;
                 peer.pull = Pull::new(None);
             }
         }
 
+        // A member that the view no longer lists is dead, and stays until `remove_gone` has its last rows. A draining
+        // peer is dropped at once.
         self.peers.retain(|id, peer| {
             let is_listed = view.peers.binary_search_by_key(id, |seen| seen.id).is_ok();
             if !is_listed && peer.is_member() {
                 peer.state = State::Dead;
-                // Loans in reply to earlier requests are no longer credited, because their rows may be lost.
                 peer.is_reachable = false;
+                // Loans in reply to earlier requests are no longer credited, because their rows may be lost.
                 peer.loans.first_ask = next_id;
             }
             is_listed || peer.is_member()
@@ -286,11 +296,13 @@ impl Members {
     pub(super) fn receive(&mut self, from: PodId, status: Status) -> bool {
         let Some(peer) = self.peers.get_mut(&from) else { return false };
         peer.needs_status |= status.wants_reply;
+        // `echo` can grow without a new version, so it orders the statuses of one version.
         if peer.status.is_some_and(|known| (known.version, known.echo) > (status.version, status.echo)) {
             return false;
         }
 
         let previous = peer.status.replace(status);
+        // A pod without a share may change its id while it joins, which needs no new pull.
         let has_switched = previous.is_some_and(|old| old.is_active && old.writer != status.writer);
         if has_switched {
             peer.pull = Pull::new(None); // It no longer sends its changes under the old id.
@@ -327,6 +339,7 @@ impl Members {
 
     /// Gives up this pod's writer id and its share, so that it joins again.
     pub(super) fn drop_writer(&mut self) {
+        // The old id may already have rows, so derive another. The id 0 is reserved for `NO_WRITER`.
         self.fresh_writer = mix(self.fresh_writer).max(1);
         self.is_writer_chosen = false;
         self.has_written = false;
@@ -336,8 +349,8 @@ impl Members {
         self.set_writer(self.fresh_writer);
     }
 
-    /// Updates this pod's status, and reduces its share if the members agree. Returns whether it did. `claim` is the
-    /// share in the log, if this pod may still resume it.
+    /// Updates this pod's status, and reduces its share if the members have just come to agree. Returns whether they
+    /// have and the share is now smaller or absent. `claim` is the share in the log, if this pod may still resume it.
     pub(super) fn review(&mut self, claim: Option<&Share>) -> bool {
         if self.view.is_retired {
             self.review_offer();
@@ -350,6 +363,7 @@ impl Members {
         self.update_succession(Succession { lacks_members: may_lack && !self.knows_all(), ..self.succession() });
 
         let is_active = self.own.is_active && !self.view.is_retired;
+        // Proposals must wait while this pod may lack rows or members, or keeps its share for a successor.
         let is_blocking =
             self.lacks_rows() || self.succession().lacks_members || (self.view.is_retired && self.share.is_some());
         self.update(Status { is_active, is_blocking, ..self.own });
@@ -368,7 +382,8 @@ impl Members {
     }
 
     /// Takes an equal share when this pod may, and starts the pulls that are needed. `fits` says whether its pending
-    /// usage fits its share. `writers` are the ids that have rows and may be reused.
+    /// usage fits its share. `claim` is the share in the log, if this pod may still resume it. `writers` are the ids
+    /// that have rows and may be reused.
     pub(super) fn advance(&mut self, fits: bool, claim: Option<&Share>, writers: impl Iterator<Item = Writer>) {
         if self.may_take_share() {
             if !self.is_writer_chosen {
@@ -379,11 +394,13 @@ impl Members {
             self.is_healthy = self.agreed_version == self.view_version || self.others().next().is_none();
             if self.is_healthy {
                 self.share = Some(self.equal_share());
+                // The equal share replaces any inherited one, so this pod has no predecessor (0) any more.
                 self.update_succession(Succession { predecessor: 0, ..self.succession() });
                 self.update(Status { is_active: true, ..self.own });
             }
         }
 
+        // The epoch names the division that a share comes from. It is 0 without a share.
         let epoch = self.share.as_ref().or(claim).map_or(0, |share| share.epoch);
         self.update_succession(Succession { epoch, ..self.succession() });
         self.update(Status { is_settled: fits && self.agreed_version == self.view_version, ..self.own });
@@ -392,6 +409,7 @@ impl Members {
         // more rows from a dead one.
         let view = self.view_version;
         let digest = self.own.digest;
+        // A pod without a share needs all rows before it may take one.
         let needs_rows = self.lacks_rows() || !self.own.is_active;
         let stale = self.peers.values_mut().filter(|peer| peer.state == State::Staying && peer.pull.view != Some(view));
         for peer in stale.filter(|peer| needs_rows && peer.agrees(view, digest)) {
@@ -399,12 +417,14 @@ impl Members {
         }
     }
 
-    /// Returns the status messages that are due. With `resends`, that includes those that have had no reply.
+    /// Returns the status messages that are due, and marks them as sent. With `resends`, that includes those that have
+    /// had no reply.
     pub(super) fn take_statuses(&mut self, resends: bool) -> Vec<(PodId, Status)> {
         let own = self.own;
 
         let mut due = Vec::new();
         for (id, peer) in self.peers.iter_mut().filter(|(_, peer)| peer.state != State::Dead) {
+            // `echo` is the latest version of this pod's status that the peer has seen.
             let wants_reply = peer.status.is_none_or(|status| status.echo < own.version);
             if std::mem::take(&mut peer.needs_status) || (resends && wants_reply && peer.is_reachable) {
                 let echo = peer.status.map_or(0, |status| status.version);
@@ -431,6 +451,8 @@ impl Members {
 
     /// Returns whether some pod's last rows may be only on other members.
     fn lacks_rows(&self) -> bool {
+        // After a pod has inherited a share, all members pull from each other, so that they count the predecessor's
+        // rows.
         let mut successions = self.others().map(Peer::succession).chain([self.succession()]);
         let has_heirs = successions.any(|succession| succession.predecessor != 0);
         self.others().any(|peer| peer.state == State::Dead || (has_heirs && !self.is_pulled(peer)))

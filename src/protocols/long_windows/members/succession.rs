@@ -33,6 +33,7 @@ impl Members {
 
     /// Adds the share of a pod that is gone to this pod's own.
     pub(in crate::protocols::long_windows) fn inherit(&mut self, from: PodId, share: Share) {
+        // Give up a reused writer id that the peers have not confirmed, before this pod becomes active with it.
         self.begin_write();
         self.share = Some(match self.share.take() {
             Some(own) => share.plus(own),
@@ -65,6 +66,7 @@ impl Members {
     pub(super) fn review_offer(&mut self) {
         self.decline_shares();
 
+        // Track the survivors: peers that outlive this pod and may divide up its share, so that no restart resumes it.
         for (id, peer) in &self.peers {
             let has_same_epoch = self.share.as_ref().is_some_and(|share| share.epoch == peer.succession().epoch);
             if peer.stays() {
@@ -75,6 +77,7 @@ impl Members {
         }
 
         let Some(epoch) = self.share.as_ref().map(|share| share.epoch) else { return };
+        // The hash of the peer to which the share is offered, or 0 for none.
         let mut successor = self.succession().successor;
         // The share is no longer this pod's to offer if it cannot be passed on (epoch 0), if this pod was declared
         // dead, if a peer has taken it, or if a peer has a share from another division.
@@ -82,6 +85,7 @@ impl Members {
         for (id, peer) in &mut self.peers {
             let theirs = peer.succession();
             is_lost |= theirs.has_your_share || (peer.is_reachable && peer.is_active() && theirs.epoch != epoch);
+            // A peer that has sent no status yet has not refused.
             peer.is_candidate &= peer.status.is_none() || theirs.would_inherit;
             // A refusal is final, so the share can be offered to another peer without being taken twice.
             if successor == fold(*id) && peer.status.is_some() && !theirs.would_inherit {
@@ -91,7 +95,8 @@ impl Members {
 
         if successor == 0 && !is_lost {
             let candidates = self.peers.iter().filter(|(_, peer)| peer.is_candidate && peer.stays());
-            // A pod without a share is this pod's replacement.
+            // A pod without a share is this pod's replacement. The offer waits until the reachable peers know of every
+            // pod that this one knows of. If peers stay but none is a candidate, the share is dropped.
             match candidates.min_by_key(|(id, peer)| (peer.is_active(), fold(**id ^ self.me))) {
                 Some((id, _)) if self.view.is_roster_acked => successor = fold(*id),
                 Some(_) => {}

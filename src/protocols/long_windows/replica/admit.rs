@@ -34,6 +34,7 @@ impl LongWindowState {
     /// Returns whether a window is unused, while its limit has usage in an overlapping one of about the same length.
     pub(crate) fn has_moved(&self, period: &Period) -> bool {
         let length = |period: &Period| period.end.since(period.start);
+        // The tolerance of 12.5% covers months of 28 to 31 days, and days of 23 to 25 hours.
         let is_similar = |other: &Period| {
             (other.limit, other.unit) == (period.limit, period.unit)
                 && other.start.max(period.start) < other.end.min(period.end)
@@ -75,6 +76,7 @@ impl LongWindowState {
         waiters.push(Waiter { purpose, limit, cost, until });
         self.service(key);
 
+        // For a request that may not wait, the reason says whether the fleet has enough for a retry.
         if may_wait {
             Outcome::Queued(ticket)
         } else if fits {
@@ -118,9 +120,12 @@ impl LongWindowState {
     pub(super) fn refund_unused(&mut self, key: AccountKey, limit: u64, unused: u64) {
         // In a partition, a refund that raised everybody's share would be partly lost to the other side.
         let keeps = !self.members.is_healthy && !self.members.view.is_retired;
+        // A pod that leaves during a partition keeps everything as credit, which it then lends to a peer.
         let passes_on = self.heir_of_credit().is_some();
 
         self.write(key, |rows, own, writer| {
+            // In a partition, refund only this pod's own pending usage, which frees just its share. Inherited usage is
+            // in a predecessor's rows, where a refund here cannot reduce it.
             let refund = if passes_on {
                 0
             } else if keeps {
@@ -138,6 +143,7 @@ impl LongWindowState {
     pub(crate) fn charge(&mut self, key: AccountKey, limit: u64, amount: u64, now: Timestamp) {
         self.advance(now);
         if amount > 0 && !self.is_expired(&key) && self.has_room(&key) {
+            // Beyond the limit, every charge would be large enough to be sent at once, so those wait for the tick.
             let was_within = self.left(&key, limit) >= 0;
             self.write(key, |rows, own, writer| own.charge(rows, writer, amount.min(MAX_AMOUNT)));
             if was_within {
@@ -172,9 +178,11 @@ impl LongWindowState {
         self.service(key);
     }
 
+    /// Returns an account's usage under this limit, as far as this pod knows.
     pub(crate) fn figures(&self, key: &AccountKey, limit: u64, now: Timestamp) -> Figures {
         let place = self.members.spending_place(key);
         let (left, available) = self.read(key, |rows, own| (own.left(rows, limit), own.available(rows, place, limit)));
+        // The number of parts into which the account is divided. A pod without a share assumes the current members.
         let members = place.rank.map_or(1 + self.members.others().count() as u64, |(members, _)| members);
 
         // A silent member's unproposed usage has come out of its own share, so only the rest of that is out of reach.
@@ -185,11 +193,13 @@ impl LongWindowState {
             spent.map(|spent| share.saturating_sub(spent)).fold(0, u64::saturating_add)
         });
 
+        // Prefer the sum from the peers' recent replies to a request for loans (the survey) over their last updates.
         let surveyed = self.open.get(key).and_then(|open| {
             Some(open.survey.get(self.clock.steady_at(now))?.in_flight.saturating_add(open.in_flight))
         });
         let in_flight = surveyed.unwrap_or_else(|| self.reserved(key).in_flight);
 
+        // What is out of reach and what is available here cannot add up to more than the fleet has left.
         let unreachable = unreachable.min(clamp(left) - available);
         Figures { used: clamp(i128::from(limit) - left), available, unreachable, in_flight }
     }
@@ -213,6 +223,7 @@ impl LongWindowState {
     pub(super) fn spend(&mut self, key: AccountKey, limit: u64, cost: u64) -> bool {
         let place = self.members.spending_place(&key);
         let (fits, credit) = self.read(&key, |rows, own| {
+            // The second test rejects a cost of zero once the limit is exceeded.
             let fits = cost <= own.available(rows, place, limit) && own.left(rows, limit) >= 0;
             (fits, own.credit)
         });
@@ -223,6 +234,7 @@ impl LongWindowState {
                 own.spend(rows, place, limit, cost);
                 own.pending(rows, writer)
             });
+            // Judge by all pending usage, so that many small requests also add up to an early update.
             self.report(&key, limit, pending);
         } else if fits && let Some(open) = self.open.get_mut(&key) {
             open.own.credit -= cost;
@@ -236,6 +248,7 @@ impl LongWindowState {
         self.unplaced = self.unplaced.saturating_add(cost - refund);
         if refund > 0 {
             self.write(key, |rows, own, writer| own.refund(rows, writer, refund));
+            // Remember the refund for a moment, so that `undo_excess_refunds` can take it back if a peer made it too.
             let unmatched = &mut self.open.entry(key).or_default().unmatched;
             unmatched.set(unmatched.get(self.now).unwrap_or(0).saturating_add(refund), self.now);
             self.report(&key, limit, refund);

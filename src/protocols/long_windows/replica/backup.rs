@@ -16,9 +16,11 @@ impl LongWindowState {
     /// `None` if they already are.
     pub(crate) fn await_backup(&mut self, now: Timestamp) -> Option<Ticket> {
         self.advance(now);
+        // The reservations must be in the stream before its end can mark them.
         self.publish();
 
         let batch = self.table.journal.as_ref().map_or(0, |journal| journal.awaited_batch());
+        // The barrier is passed when a peer has the stream up to `position`, and the log has `batch`.
         let barrier = Barrier { ticket: self.next_id(), position: self.stream.end, batch, since: self.now };
         if self.is_copied(&barrier) && self.is_logged(&barrier) {
             return None;
@@ -70,6 +72,7 @@ impl LongWindowState {
         }
     }
 
+    /// Returns when the oldest barrier must next be checked: to resend, to reject, or to stop waiting for the log.
     pub(super) fn barrier_deadline(&self) -> Option<Timestamp> {
         let first = self.barriers.front()?;
         let resend = self.resend_time(first).min(first.since.plus(self.max_wait()));

@@ -14,6 +14,7 @@ use crate::quota::EPSILON;
 impl LongWindowState {
     /// Rejects everything that is waiting, because no more replies can arrive.
     pub(crate) fn end_waiting(&mut self) {
+        // Every account with a waiter has a timer.
         for (_, key) in self.timers.clone() {
             self.reject_waiters(key);
         }
@@ -33,6 +34,7 @@ impl LongWindowState {
     pub(super) fn retry_loans(&mut self) {
         for (_, key) in self.timers.clone() {
             let round = self.open.get_mut(&key).and_then(|open| open.round.as_mut());
+            // A round that still awaits replies is left to finish.
             if let Some(round) = round.filter(|round| round.awaited.is_empty()) {
                 round.retry_at = self.now;
                 round.backoff /= 2; // The next round doubles it.
@@ -51,10 +53,13 @@ impl LongWindowState {
         let mut round = open.round.take();
         waiters.retain(|waiter| !self.try_serve(key, *waiter));
 
+        // A round is one set of requests for loans. Start rounds until one must be waited for, or no waiter is left.
         while !waiters.is_empty() {
             if let Some(round) = &mut round {
                 round.awaited.retain(|id| self.members.peers.get(id).is_some_and(|peer| peer.is_reachable));
                 let is_over = round.awaited.is_empty();
+                // A shortage is proven only if all reachable peers were asked, and none may have more to lend in a
+                // moment.
                 if is_over && round.is_full && !round.is_busy {
                     self.conclude(key, round, &mut waiters);
                 }
@@ -84,6 +89,7 @@ impl LongWindowState {
                 open.own.credit += cost;
                 open.kept.set(cost, self.now);
             }
+            // A refund waits until this pod knows of at least that much usage, so that the total does not go negative.
             Purpose::Refund if i128::from(cost) <= self.used(&key) => self.refund_unmatched(key, waiter),
             Purpose::Settle if i128::from(cost) <= self.used(&key) => self.refund_unused(key, limit, cost),
             _ if self.now >= waiter.until => self.give_up(key, waiter, Rejection::Unavailable),
@@ -108,6 +114,7 @@ impl LongWindowState {
 
     /// Rejects the waiters that cannot be served, now that every reachable peer has replied.
     fn conclude(&mut self, key: AccountKey, round: &mut Round, waiters: &mut Vec<Waiter>) {
+        // Keep the peers' totals (the survey) for a moment, so that further requests are rejected without a round.
         if !self.members.peers.is_empty() {
             self.open.entry(key).or_default().survey.set(round.totals, self.now);
         }
@@ -115,6 +122,7 @@ impl LongWindowState {
         // No peer could lend, and the other shares are out of reach, so even a request that fits would wait in vain.
         let is_dry = round.want > 0 && !round.has_loan && self.is_held_back();
         waiters.retain(|waiter| {
+            // A refund that still waits has all the rows that it can get, so `give_up` applies it now.
             let fits = !waiter.is_refund() && i128::from(waiter.cost) <= self.left(&key, waiter.limit);
             if !fits || is_dry {
                 self.give_up(key, *waiter, if fits { Rejection::Unavailable } else { Rejection::Exhausted });
@@ -128,6 +136,7 @@ impl LongWindowState {
         let limit = largest_limit(waiters);
         let spent = i128::from(limit) - self.left(key, limit);
 
+        // Add up the waiters in order, and skip those that would exceed their limit, because no loan can serve them.
         let mut needed = 0_u64;
         for waiter in waiters.iter().filter(|waiter| !waiter.is_refund()) {
             let with_waiter = needed.saturating_add(waiter.cost);
@@ -139,16 +148,19 @@ impl LongWindowState {
         needed.saturating_sub(self.available(key, limit))
     }
 
-    /// Starts a round. The first one asks only as many peers as should have enough together.
+    /// Starts a round of requests for loans. `before` is the previous round for these waiters. The first one asks only
+    /// as many peers as should have enough together.
     fn ask(&mut self, key: AccountKey, waiters: &[Waiter], before: Option<Round>) -> Round {
         let id = self.next_id();
         let limit = largest_limit(waiters);
         let want = self.want(&key, waiters);
 
-        // Peers that have a share are asked first.
+        // Peers that have a share are asked first, in an order that depends on the caller.
         let reachable = self.members.peers.iter().filter(|(_, peer)| peer.is_reachable);
         let mut peers: Vec<_> = reachable.map(|(id, peer)| (!peer.is_active(), key.position_of(*id))).collect();
         peers.sort_unstable();
+        // Each member should have an equal part of what is left. A round that wants no loan asks all peers for their
+        // rows.
         let share = clamp(self.left(&key, limit)) / (1 + self.members.others().count() as u64);
         let enough = if before.is_none() && want > 0 { want.div_ceil(share.max(1)) } else { u64::MAX };
         let awaited: Vec<PodId> = peers.iter().zip(0..enough).map(|((_, (_, id)), _)| *id).collect();
@@ -201,8 +213,9 @@ impl LongWindowState {
             return;
         }
 
+        // Whether the peer ranks before this pod, and so gets the quota even while this pod is borrowing.
         let yields = key.position_of(to) < key.position_of(self.members.me);
-        // A peer whose clock is ahead must not open a later window.
+        // A peer whose clock is ahead must not open a later window. Two correct clocks differ by up to twice `EPSILON`.
         let is_open = key.period.start <= self.clock.wall.plus(2 * EPSILON) && !self.is_expired(&key);
         let may_lend = is_open && (yields || !self.open.get(&key).is_some_and(Open::is_borrowing));
         let amount = if may_lend { want.min(self.available(&key, limit)) } else { 0 };
@@ -240,10 +253,13 @@ impl LongWindowState {
         let open = self.open.get(&key);
         let is_joining = !self.members.is_active() && !self.members.view.is_retired && !self.members.is_held_back();
         let ranks_first = key.position_of(self.members.me) < key.position_of(to);
+        // A busy reply says that this pod may be able to lend in a moment, so the borrower must not reject yet.
         let is_busy = is_joining || self.is_passing_share() || (ranks_first && open.is_some_and(Open::is_borrowing));
 
         let (credit, in_flight) = open.map_or((0, 0), |open| (open.own.credit, open.in_flight));
         let lent = self.members.peers.values().flat_map(|peer| &peer.loans.lent);
+        // Unacknowledged loans are charged but unspent, so they count as credit. The one in this reply is sent
+        // separately.
         let in_transit = lent.filter(|(other, lent)| lent.key == key && **other != number).map(|(_, lent)| lent.amount);
         let credit = in_transit.fold(credit, u64::saturating_add);
 
@@ -254,6 +270,7 @@ impl LongWindowState {
     /// Merges a peer's row, and credits and acknowledges its loan, even if the round that asked for it is over.
     pub(super) fn receive_reply(&mut self, from: PodId, reply: Reply) {
         let Reply { ask, key, row, loan, .. } = reply;
+        // With a loan, the row is urgent for the log, because it is the only record of what this pod will spend.
         self.merge_from_writer(from, key, row, loan.is_some());
         let Some(peer) = self.members.peers.get_mut(&from) else { return };
         let lent = loan.map_or(0, |loan| peer.loans.receive(ask, loan));
@@ -266,6 +283,7 @@ impl LongWindowState {
         }
         let open = self.open.entry(key).or_default();
         open.own.credit = open.own.credit.saturating_add(lent);
+        // Only a peer's first reply to the current round counts towards its totals.
         if let Some(round) = open.round.as_mut().filter(|round| round.id == ask && round.awaited.contains(&from)) {
             round.awaited.retain(|id| *id != from);
             round.totals.credit = round.totals.credit.saturating_add(reply.credit);
@@ -293,12 +311,14 @@ impl LongWindowState {
     pub(super) fn return_credit(&mut self, key: AccountKey) {
         let is_retired = self.members.view.is_retired;
         let Some(open) = self.open.get(&key).filter(|open| open.waiters.is_empty()) else { return };
+        // Credit that was borrowed for a rejected request is kept for its retry, unless this pod is leaving.
         let kept = if is_retired { 0 } else { open.kept.get(self.now).unwrap_or(0) };
         let spare = open.own.credit.saturating_sub(kept);
         if spare == 0 {
             return;
         }
 
+        // A pod that leaves during a partition cannot keep its credit, so it lends it to a peer without being asked.
         if let Some(to) = self.heir_of_credit() {
             let number = self.next_id();
             let Some(loans) = self.members.peers.get_mut(&to).map(|peer| &mut peer.loans) else { return };

@@ -28,6 +28,7 @@ impl LongWindowState {
         self.advance(now);
         if self.awake_since.is_none() {
             self.awake_since = Some(now);
+            // Rows merge by maximum, so with the time inverted the fleet's earliest start wins.
             let charged = u64::MAX - now.unix_ms();
             self.merge_record(Record { key: FLEET, writer: NO_WRITER, charged, refunded: 0 });
         }
@@ -80,6 +81,7 @@ impl LongWindowState {
     /// Returns whether this retired pod can exit: all reachable peers have its rows and loans, and it has no credit.
     pub(crate) fn has_left(&self) -> bool {
         let has_all = |peer: &Peer| {
+            // A staying peer stops counting this pod once it has pulled its last rows.
             let has_removed = !peer.is_staying() || peer.status.is_some_and(|status| !status.counts_you);
             has_removed && peer.cursor.acked >= self.stream.end && peer.loans.lent.is_empty()
         };
@@ -87,6 +89,7 @@ impl LongWindowState {
         let mut reachable = self.members.peers.values().filter(|peer| peer.is_reachable).peekable();
         let has_no_loans = || self.open.values().all(|open| open.own.credit == 0 && open.waiters.is_empty());
         let is_idle = self.changed.is_empty() && self.parked.is_empty() && !self.members.is_handing_over();
+        // Without a reachable peer, waiting would pass nothing on.
         reachable.peek().is_none() || (is_idle && reachable.all(has_all) && has_no_loans())
     }
 
@@ -94,6 +97,7 @@ impl LongWindowState {
     pub(crate) fn attach(&mut self, me: PodId, node: u64) {
         self.forget_pending(self.members.writer());
         self.node = Some(node);
+        // A share that was logged under another node name comes from a copied directory, and its holder may still run.
         self.claim.take_if(|claim| claim.node != node);
         self.members = Members::new(me);
     }
@@ -115,10 +119,12 @@ impl LongWindowState {
         }
 
         // A dead pod may have written more than its peers know, and those rows can return from a partition or a log.
-        // Merged by maximum with a successor's rows, its refunds would cancel the successor's usage.
+        // Merged by maximum with a successor's rows, its refunds would cancel the successor's usage. So `charged` in
+        // the fleet's account marks its writer id as never reusable.
         for writer in self.members.writers_of_dead(&view, self.table.writers()) {
             self.merge_record(Record { key: FLEET, writer, charged: 1, refunded: 0 });
         }
+        // `refunded` marks the id of a pod that left in order, which a new pod may reuse.
         for writer in self.members.writers_of_departed(&view, self.table.writers()) {
             self.merge_record(Record { key: FLEET, writer, charged: 0, refunded: 1 });
         }
@@ -127,6 +133,7 @@ impl LongWindowState {
         self.review(has_changed);
     }
 
+    /// Stores a peer's status, and takes the steps that follow from it.
     pub(super) fn receive_status(&mut self, from: PodId, status: Status) {
         self.note_passed_on(status.succession.unwrap_or_default().predecessor);
 
@@ -139,11 +146,13 @@ impl LongWindowState {
         }
 
         self.review(false);
+        // The peer has just got a share, so it may now lend what it could not before.
         if !had_share && has_share(&self.members) {
             self.retry_loans();
         }
     }
 
+    /// Merges one page of a pull, and requests the next. A late or repeated page is merged too, which is harmless.
     pub(super) fn receive_page(&mut self, from: PodId, id: u64, next: Next, records: &[Record]) {
         for record in records {
             self.merge_record(*record);
@@ -184,11 +193,13 @@ impl LongWindowState {
     /// Takes the next steps after anything about the members has changed.
     pub(super) fn review(&mut self, has_view_changed: bool) {
         let summary = |members: &Members| (members.is_active(), members.is_healthy, members.others().count());
+        // These two show below whether this call has changed anything that waiting work depends on.
         let before = summary(&self.members);
         let version = self.members.view_version();
 
         let rows = self.members.remove_gone();
         self.count_fully(rows);
+        // Two pods have chosen the same writer id. This one gives way, and joins again under another.
         if self.members.has_lost_writer() {
             self.forget_pending(self.members.writer());
             self.members.drop_writer();
@@ -206,6 +217,7 @@ impl LongWindowState {
         self.send_statuses(false);
         self.send_pulls();
 
+        // Work that waits for peers may now be able to finish, or may have to turn to other peers.
         if has_view_changed || before != summary(&self.members) || version != self.members.view_version() {
             self.resume_parked();
 
@@ -224,6 +236,7 @@ impl LongWindowState {
 
     /// Inherits, reduces or takes a share when that is due.
     fn review_share(&mut self) {
+        // The clock has stepped back into a time for which accounts were already deleted.
         if self.clock.wall < self.swept_at && self.members.view.is_retired {
             self.members.share = None; // The pending usage of the deleted accounts cannot be passed on.
         }
@@ -239,6 +252,7 @@ impl LongWindowState {
             self.parked.extend(&self.unsettled);
         }
 
+        // Usage can be confirmed again, so the bounds that were frozen during the outage no longer hold.
         if self.members.is_healthy && !was_healthy {
             for open in self.open.values_mut() {
                 open.own.frozen = None;

@@ -42,6 +42,7 @@ impl LongWindowState {
         let mut sources: Vec<PodId> =
             offers.filter(|(_, peer)| self.members.is_offered_by(peer)).map(|(id, _)| *id).collect();
         if self.may_resume() {
+            // With `Resume::Alone`, no other pod can have confirmed the previous process dead, so no witness is needed.
             let witness = self.members.peers.iter().find(|(_, peer)| peer.stays() && peer.is_active());
             match witness {
                 Some((id, _)) => sources.push(*id),
@@ -58,6 +59,7 @@ impl LongWindowState {
         for id in sources {
             let new = || Transfer { pull: Pull::new(None), share: None, balances: BTreeMap::new() };
             let transfer = self.transfers.entry(id).or_insert_with(new);
+            // The next id is used up only if there is a range to request.
             while let Some(range) = transfer.pull.next_range(self.last_id + 1, self.now) {
                 self.last_id += 1;
                 self.outbox.push_back((id, Message::Inherit { id: self.last_id, range }));
@@ -76,6 +78,7 @@ impl LongWindowState {
         let (low, high) = range.bounds();
         let after = range.after.map(|(key, _)| key);
         let keys = self.open.range(after.unwrap_or(AccountKey::first_at(low))..).map(|(key, _)| *key);
+        // Only accounts in use can have pending usage. `after` was the last one of the previous page.
         let keys = keys.filter(|key| Some(*key) != after).take_while(|key| key.caller[0] <= high);
         let balance = |key| {
             self.read(&key, |rows, own| Balance {
@@ -85,6 +88,7 @@ impl LongWindowState {
                 max_confirmed: clamp(own.max_confirmed(rows)),
             })
         };
+        // One more than a page shows whether the range has more.
         let mut balances: Vec<Balance> = keys.take(PAGE + 1).map(balance).collect();
 
         // Only the whole range is split, so that its parts can be fetched in parallel. Each part is then paged.
@@ -101,6 +105,7 @@ impl LongWindowState {
         self.outbox.push_back((to, Message::Balances { id, next, share, balances }));
     }
 
+    /// Stores one page of a peer's balances and merges their rows. `review` then requests the next or takes the share.
     pub(super) fn receive_balances(
         &mut self,
         from: PodId,
@@ -115,6 +120,7 @@ impl LongWindowState {
             return;
         }
 
+        // Only the first reply has the share.
         transfer.share = transfer.share.take().or(share);
         transfer.balances.extend(balances.iter().map(|balance| (balance.key, *balance)));
         for balance in balances {
@@ -125,6 +131,7 @@ impl LongWindowState {
 
     /// Records that the share of the pod with this hash has a new holder, so that no copy of its log resumes it.
     pub(super) fn note_passed_on(&mut self, predecessor: u64) {
+        // 0 means no predecessor. The mark is a row of the fleet's account, so it is replicated and logged like usage.
         if predecessor != 0 {
             self.merge_record(Record { key: FLEET, writer: mix(!predecessor), charged: 1, refunded: 0 });
         }
@@ -150,11 +157,13 @@ impl LongWindowState {
     fn may_resume(&self) -> bool {
         let Some(claim) = &self.claim else { return false };
         let members = &self.members;
+        // Unless the members are stalled by an unreachable pod, they agree on a new division instead.
         if members.view.resume == Resume::Never || members.view.is_retired || !members.is_stalled() {
             return false;
         }
 
         let is_running = members.peers.get(&claim.holder).is_some_and(|peer| peer.state != State::Dead);
+        // `note_passed_on` writes this row.
         let is_passed_on = self.table.row(&FLEET, mix(!fold(claim.holder))).charged != 0;
         // A peer with another epoch has agreed on a different division. The epoch 0 contradicts nothing.
         let allows = |peer: &Peer| members.is_pulled(peer) && [0, claim.share.epoch].contains(&peer.succession().epoch);
@@ -185,12 +194,14 @@ impl LongWindowState {
 
         let mut with_pending = Vec::new();
         for (key, level) in std::mem::take(&mut self.levels) {
+            // A row's level is its confirmed charges, so whatever was charged beyond that is pending.
             let pending = self.table.row(&key, claim.writer).charged.saturating_sub(level);
             if pending > 0 {
                 with_pending.push(InheritedAccount { key, pending, max_confirmed: None });
             }
         }
 
+        // The witness keeps its own pending usage. Only its bounds on the confirmed usage are taken.
         let bounds = witnessed.into_values().map(|Balance { key, max_confirmed, .. }| InheritedAccount {
             key,
             pending: 0,
@@ -208,6 +219,7 @@ impl LongWindowState {
             if !self.is_expired(&key) && key != FLEET {
                 self.freeze_confirmed(key);
                 self.write(key, |rows, own, writer| own.inherit(rows, writer, pending, max_confirmed));
+                // The inherited usage is proposed once the fleet is healthy again.
                 self.parked.insert(key);
             }
         }

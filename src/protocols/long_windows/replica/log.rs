@@ -31,8 +31,10 @@ impl LongWindowState {
         self.advance(now);
         // A record whose window ends at time zero is a level, and has the real end in `refunded`.
         if record.key.period.end != Timestamp::ZERO {
+            // In the fleet's account, `refunded` marks a writer id as free for reuse, so that flag is not restored.
             self.merge_record(if record.key == FLEET { Record { refunded: 0, ..record } } else { record });
         } else if self.claim.as_ref().is_some_and(|claim| claim.writer == record.writer) {
+            // Only the levels of the share that may be resumed are needed.
             let key = ending_at(record.key, Timestamp::from_unix_ms(record.refunded));
             let level = self.levels.entry(key).or_default();
             *level = record.charged.max(*level);
@@ -74,6 +76,7 @@ impl LongWindowState {
     pub(crate) fn take_records(&mut self, max: usize) -> (Vec<Record>, u64) {
         let (rows, batch) = self.table.journal.as_mut().map(|journal| journal.take(max)).unwrap_or_default();
         let records = rows.into_iter().map(|(key, writer)| record(key, &self.table.row(&key, writer)));
+        // A row is empty if its account has been deleted since it changed.
         let records = records.filter(|record| record.charged > 0 || record.refunded > 0);
         (records.flat_map(|row| self.level(&row).into_iter().chain([row])).collect(), batch)
     }
@@ -116,10 +119,12 @@ impl LongWindowState {
 
     /// Returns a row's level as a record whose window ends at time zero, which earlier releases skip as expired.
     fn level(&self, row: &Record) -> Option<Record> {
+        // A pod that is not part of a fleet stores no share, and so needs no levels.
         if self.node.is_none() || self.table.journal.is_none() {
             return None;
         }
 
+        // Only two writers have levels: the previous process while its share may be resumed, and this pod.
         let charged = if self.claim.as_ref().is_some_and(|claim| claim.writer == row.writer) {
             *self.levels.get(&row.key)?
         } else if row.writer == self.members.writer() {

@@ -175,6 +175,7 @@ impl LongWindowState {
     /// Handles a peer's message. It is ignored unless the latest view lists the peer.
     pub(crate) fn handle_message(&mut self, from: PodId, message: Message, now: Timestamp) {
         self.advance(now);
+        // A dead member's rows must not arrive after the others have pulled from this pod to find its last ones.
         if self.members.peers.get(&from).is_none_or(|peer| peer.state == State::Dead) {
             return;
         }
@@ -191,6 +192,7 @@ impl LongWindowState {
                 }
             }
             Message::Pull { id, range, hash } => {
+                // A loan that the peer has not asked for must name one of its requests, so remember the latest.
                 if let Some(peer) = self.members.peers.get_mut(&from) {
                     peer.loans.latest_pull = id.max(peer.loans.latest_pull);
                 }
@@ -211,6 +213,7 @@ impl LongWindowState {
         self.resend_loans();
         self.resend_to_members();
 
+        // Without peers, no entry of the stream awaits an acknowledgement.
         let acked = self.members.peers.values().map(|peer| peer.cursor.acked).min().unwrap_or(u64::MAX);
         self.stream.trim(acked, |position| self.proposals.contains_key(&position));
         self.handle_timeout(now);
@@ -307,6 +310,7 @@ impl LongWindowState {
         if !self.members.peers.is_empty() {
             self.changed.insert(key); // A pod that joins later pulls the row.
         }
+        // `begin_write` has changed this pod's writer id.
         if view != self.members.view_version() {
             self.members.is_healthy = false; // Until the peers have replied to the new status.
             self.send_statuses(false);
@@ -332,10 +336,12 @@ impl LongWindowState {
         }
 
         if self.table.journal.is_some() && self.claim.as_ref().is_some_and(|claim| claim.writer == row.writer) {
-            // What the previous process charged after its last write is pending.
+            // The row belongs to the share in the log. What the previous process charged after its last write is
+            // pending, so record the row's level (its confirmed charges) before the merge raises it.
             self.levels.entry(key).or_insert(self.table.row(&key, row.writer).charged);
         }
 
+        // The usual case is another pod's row. Until this pod has a share, a row under its own id counts as one too.
         if row.writer != self.members.writer() || !self.members.is_active() {
             self.freeze_confirmed(key);
             return self.table.edit(key, row.writer, is_urgent, |rows| rows.merge(row));
@@ -371,16 +377,20 @@ impl LongWindowState {
         let now = self.now;
         let writer = self.members.writer();
         let pending = self.read(&key, |rows, own| own.pending(rows, writer));
+        // Refunds may have cancelled all pending usage, and then an open proposal has nothing left to confirm.
         if pending == 0 {
             self.confirm(key);
         }
 
+        // Whether there is pending usage, and no pause for a borrower keeps it from being proposed.
         let has_more = pending > 0 && self.may_propose_more(&key);
         let Some(open) = self.open.get_mut(&key) else { return };
         // A pod without a share needs no confirmation, because its peers count all of its usage.
         let needs_proposal =
             (has_more || open.own.has_proposed()) && open.proposal.is_none() && !self.members.view.is_retired;
+        // A frozen bound on the confirmed usage keeps this state open until the fleet is healthy again.
         let is_frozen = open.own.frozen.is_some() && !self.members.view.is_retired;
+        // `publish` proposes the changed accounts. Parked ones come back here when the fleet is healthy.
         if self.members.is_healthy {
             if needs_proposal {
                 self.changed.insert(key);
@@ -390,6 +400,7 @@ impl LongWindowState {
         }
 
         let deadline = open.next_deadline(now);
+        // A timer is only ever made earlier. One that fires too early merely runs this function again.
         if let Some(at) = deadline
             && open.timer.is_none_or(|timer| at < timer)
         {
@@ -405,6 +416,7 @@ impl LongWindowState {
         }
     }
 
+    /// Drops this pod's state for an account, including its open proposal and its timer. The rows stay.
     fn close(&mut self, key: AccountKey) {
         self.confirm(key);
         if let Some(timer) = self.open.remove(&key).and_then(|open| open.timer) {
@@ -416,6 +428,7 @@ impl LongWindowState {
     /// Deletes the expired accounts among the next `max`.
     fn sweep(&mut self, max: usize) {
         for key in self.table.sweep(max, self.expiry_time()) {
+            // The window must stay expired even if the clock steps back.
             self.swept_at = self.swept_at.max(key.period.expires());
             self.reject_waiters(key);
             self.close(key);

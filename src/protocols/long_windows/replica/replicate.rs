@@ -31,9 +31,11 @@ impl LongWindowState {
             let raises = self.may_propose_more(&key);
             let is_needed =
                 self.read(&key, |rows, own| own.has_proposed() || (raises && own.pending(rows, writer) > 0));
+            // An account has at most one open proposal.
             let Some(open) = self.open.get_mut(&key).filter(|open| is_needed && open.proposal.is_none()) else {
                 continue;
             };
+            // Usage is proposed only while all members agree. `resume_parked` continues with the account then.
             if !self.members.is_healthy {
                 self.parked.insert(key);
                 continue;
@@ -64,6 +66,7 @@ impl LongWindowState {
         let reachable = self.members.peers.iter().filter(|(_, peer)| peer.is_reachable).map(|(id, _)| *id);
         let receivers = if urgency == Urgency::Backup { Vec::from_iter(self.backup()) } else { reachable.collect() };
         for to in receivers {
+            // The goal lets later acknowledgements trigger the messages for which the send window has no room now.
             self.members.peers.entry(to).and_modify(|peer| peer.cursor.goal = self.stream.end);
             self.send_new(to);
         }
@@ -94,6 +97,7 @@ impl LongWindowState {
 
     fn send_span(&mut self, to: PodId, span: Span) {
         let update = |key: AccountKey| {
+            // Only the message that covers the proposal's position carries it, because its acknowledgement accepts it.
             let proposing = self.open.get(&key).filter(|open| open.proposal.is_some_and(|at| span.contains(at)));
             Update {
                 key,
@@ -143,12 +147,14 @@ impl LongWindowState {
     /// its sender knows this pod, and so will send it any later proposal.
     pub(super) fn merge_from_writer(&mut self, from: PodId, key: AccountKey, mut row: Row, is_urgent: bool) {
         let Some(peer) = self.members.peers.get_mut(&from) else { return };
+        // Only the share of a staying peer covers unproposed usage, and only under the writer id that it has now.
         let is_current = peer.status.is_some_and(|status| status.writer == row.writer);
         if !peer.is_staying() || !is_current {
             row.unproposed = 0;
         }
 
         self.merge(key, row, is_urgent);
+        // Remember the peer's rows with unproposed usage, which must count fully once it has no share.
         let has_unproposed = self.table.row(&key, row.writer).unproposed > 0;
         if let Some(peer) = self.members.peers.get_mut(&from) {
             if has_unproposed {
@@ -159,9 +165,11 @@ impl LongWindowState {
         }
     }
 
-    /// Checks a peer's proposal. Returns this pod's row if it objects.
+    /// Checks a peer's proposal. Returns this pod's row if it objects, which it always does unless `may_accept`.
+    /// `included` are the rows with which pods objected to the peer's earlier proposals.
     fn objection(&mut self, key: AccountKey, included: &[Row], may_accept: bool) -> Option<Row> {
         let place = self.members.place(&key);
+        // The included rows are confirmed together with the proposal, so all of their usage counts as proposed.
         for row in included.iter().filter(|row| row.writer != place.writer) {
             self.merge(key, Row { unproposed: 0, ..*row }, false);
         }
@@ -205,12 +213,14 @@ impl LongWindowState {
         let Some(peer) = self.members.peers.get_mut(&from) else { return };
         peer.cursor.acknowledge(span);
         let acked = peer.cursor.acked;
+        // The peer's copy is a backup if the peer reports that it is not retired, and this pod sees it as staying too.
         if is_backup && self.is_backup(from) {
             self.stream.copied = self.stream.copied.max(acked);
             self.release_barriers();
         }
         self.send_new(from);
 
+        // The position up to which every member has acknowledged the stream.
         let accepted = self.members.others().map(|peer| peer.cursor.acked).min().unwrap_or(0);
         while let Some((_, &key)) = self.proposals.first_key_value().filter(|(position, _)| **position <= accepted) {
             let is_objected = self.open.get(&key).is_some_and(|open| open.is_objected);
@@ -220,6 +230,7 @@ impl LongWindowState {
                 self.confirm(key)
             }
             self.service(key);
+            // Do not leave a repeated proposal, or a change that a waiter depends on, to the next tick.
             if is_objected || self.open.get(&key).is_some_and(|open| !open.waiters.is_empty()) {
                 self.hurry(Urgency::Everybody);
             }
@@ -262,6 +273,7 @@ impl LongWindowState {
             if open.own.has_proposed()
                 && let Some(journal) = &mut self.table.journal
             {
+                // The log stores a row's level, which is `charged` minus the pending usage.
                 journal.add((key, self.members.writer()), false); // Its level has changed.
             }
             open.own.confirm(self.table.row(&key, self.members.writer()));

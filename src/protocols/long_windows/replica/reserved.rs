@@ -16,6 +16,7 @@ impl LongWindowState {
     /// Notes what a peer had in flight when it sent a row, unless a later row has overtaken that.
     pub(super) fn note_reserved(&mut self, from: PodId, key: AccountKey, row: Row, in_flight: u64) {
         let known = self.table.row(&key, row.writer);
+        // The row has already been merged, so it differs from the known one only if a later one arrived first.
         let is_latest = (known.charged, known.refunded) == (row.charged, row.refunded);
         if is_latest && in_flight > 0 && !self.is_expired(&key) {
             self.reserved.entry(key).or_default().insert(from, in_flight);

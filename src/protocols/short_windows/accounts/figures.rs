@@ -54,7 +54,8 @@ impl Accounts {
         let reported = || account.fleet_usage(name.start, shared_limit(name, account), fleet);
 
         // Fallback for when there are no usage reports: all quota that is not known to be left counts as used. That
-        // includes quota transferred to peers, and shares that the primary could not recall.
+        // includes quota transferred to peers, and shares that the primary could not recall. So after a rejection, only
+        // the rest that the primary named counts as left elsewhere.
         let left = here.saturating_add(if was_exhausted { account.left } else { elsewhere });
         let by_rights = Usage { used: account.limit.saturating_sub(left), left, in_flight: account.in_flight };
 
@@ -148,11 +149,14 @@ impl Accounts {
         fleet: &Snapshot,
     ) {
         let Some(account) = self.accounts.get_mut(name) else { return };
+        // A peer that is new to this account gets this index.
         let known = account.others.len();
         let index = account.index_of(from);
         let other = &mut account.others[index];
         other.sends_usage = true;
 
+        // A summary comes from the primary and sums up all replicas except this one, so it is not the sender's own
+        // usage.
         if kind == Kind::Summary {
             let reports = account.reports();
             reports.received = Some(usage);
@@ -163,7 +167,8 @@ impl Accounts {
 
         other.usage = Some(usage);
         // A peer that reports has opened an account for the caller, and with it may have taken its initial share.
-        // Remember that, so that the primary recalls it when needed.
+        // Remember that, so that the primary recalls it when needed. An attached report is left out, because the
+        // message that follows it says what the peer needs or has left.
         other.may_hold_rights |= kind != Kind::Attached && (index == known || usage.left > 0);
 
         if kind == Kind::Query {
@@ -185,6 +190,7 @@ impl Accounts {
         let reports = account.sum_reports(None, shared_limit(name, account), fleet);
         let total = account.own_usage(name.start).plus(reports).used;
         let outdated = in_use.filter(|(_, other)| {
+            // A summary leaves out its receiver's own usage, so compare it with the total without that.
             let elsewhere = total.saturating_sub(other.usage.map_or(0, |usage| usage.used));
             elsewhere.saturating_sub(other.summary.used) > account.limit / TOLERANCE && other.sends_usage
         });
@@ -200,6 +206,7 @@ impl Accounts {
         let to = account.others[index].id;
         let own = account.usage_to_report(name.start, fleet);
         let key = Key { quota: self.key.quota.with_amount(account.limit), ..self.key };
+        // A report includes the usage inherited from replicas that handed the caller to this one, as they have left.
         let usage = match kind {
             Kind::Summary => own.plus(account.sum_reports(Some(index), shared_limit(name, account), fleet)),
             _ => Usage { used: own.used.saturating_add(account.inherited(Some(index))), ..own },
@@ -238,6 +245,8 @@ impl Accounts {
         let is_in_debt = account.owed() > 0;
         let reports = account.reports();
 
+        // The change that is worth a report. It is divided by the number of replicas, because each may hold back that
+        // much.
         let step = (limit / RESOLUTION / fleet.size()).max(1);
         let differs = |sent: Usage| {
             // The step shrinks with what is left, so that the primary learns when the last rights are spent.
@@ -247,12 +256,15 @@ impl Accounts {
             sent.left.abs_diff(own.left) >= left_step || sent.used.abs_diff(own.used) >= used_step
         };
         let has_changed = !holds_all && reports.sent.is_none_or(differs);
+        // The last report had requests in flight, and all of them have ended since.
         let has_settled = reports.sent.is_some_and(|sent| sent.in_flight > 0) && own.in_flight == 0;
 
         // A summary that came with a transfer is fresh, so the request that waited for the transfer needs no query.
+        // Reading the flag clears it, so that it exempts only that one request.
         let is_current = may_query && std::mem::take(&mut reports.came_with_rights);
         let wants_reply = may_query && !holds_all && (now >= reports.expires || (has_changed && !is_current));
         if wants_reply {
+            // Extend the expiry before the reply arrives, so that later requests do not all query for that reason too.
             reports.expires = now.plus(FRESH);
             reports.queried_at.get_or_insert(now);
         } else if !has_changed && !has_settled {

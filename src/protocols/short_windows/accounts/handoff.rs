@@ -24,6 +24,7 @@ impl Accounts {
     /// whether the target has received everything.
     pub(crate) fn hand_over(&mut self, fleet: &Snapshot, budget: &mut usize, now: Timestamp) -> bool {
         let now = self.advance(now);
+        // A replica that has no handoff target has nothing to wait for.
         let Some(leaving) = fleet.leaving() else { return true };
 
         if !self.shares.is_closed {
@@ -34,6 +35,7 @@ impl Accounts {
         }
 
         let grid = self.key.quota.grid();
+        // Stop resending a window that has ended, because its quota can no longer be spent.
         self.shares.handed.retain(|start, _| now < grid.window_at(*start).end());
 
         let due = self.shares.handed.iter().filter(|(_, handed)| now >= handed.retry_at).map(|(start, _)| *start);
@@ -64,6 +66,7 @@ impl Accounts {
                 account.drain_wallet(start);
                 // The target allocates nothing for a listed caller, so the share must be sent with the balance.
                 self.shares.allocate(account, key, fleet);
+                // This sends later refunds to the caller's primary, so that they do not stay on the leaving replica.
                 account.is_shared = true;
                 let index = account.index_of(leaving.target);
                 account.others[index].is_handed_over = true;
@@ -122,11 +125,13 @@ impl Accounts {
         seats: u64,
         fleet: &Snapshot,
     ) {
+        // The bit mask of the leaver's share assignments that this replica has.
         let known = fleet.seats_of(from).fold(0, |set, (number, _)| set | (1 << number));
         if self.shares.is_closed {
             return;
         }
         if seats & !known != 0 {
+            // The summary will be repeated. Until then, requests wait for these shares instead of being rejected.
             self.shares.expected_until = self.now.plus(SUMMARY_REPEATED_WITHIN);
             return;
         }
@@ -135,6 +140,7 @@ impl Accounts {
         let received = Received { from, start, seats };
         if arrived == callers && !self.shares.received.contains(&received) {
             let grid = self.key.quota.grid();
+            // Forget the handoffs of windows whose accounts have expired.
             self.shares.received.retain(|old| self.now < grid.window_at(old.start).end().plus(EPSILON));
             self.shares.received.push(received);
             self.return_inherited(start, fleet);
@@ -145,11 +151,13 @@ impl Accounts {
 
     /// Sends inherited quota to the primaries that recalled it before it arrived, because they will not ask again.
     fn return_inherited(&mut self, start: Timestamp, fleet: &Snapshot) {
+        // A recall sets both flags.
         for caller in self.accounts.callers(start, |account| account.is_shared && account.is_collected) {
             let key = AccountKey { start, caller };
             if let Some(account) = self.accounts.get_mut(key) {
                 account.drain_wallet(start);
             }
+            // This allocates the inherited share, and serves local waiters before the rest is returned.
             self.serve(key, None, false, fleet);
             self.return_rights(key, u64::MAX, fleet);
             self.fill_wallet(key);

@@ -92,6 +92,7 @@ impl Accounts {
         let was_empty = account.free() == 0;
         self.settle(charge, fleet, self.now);
 
+        // The primary does not recall from an account that it knows to be empty, so it must learn of the refund.
         if was_empty {
             self.report_refund(name, fleet);
         }
@@ -122,6 +123,7 @@ impl Accounts {
                 Some(_) => {}
             }
         } else {
+            // The peer that sent the refund has already applied what it could, so it counts as tried.
             let asked = from.map_or(0, |from| from.asked & !RETURNED | bit(from.index));
             let holders = fleet.holders(name.caller, name.start);
             for holder in &holders {
@@ -129,6 +131,7 @@ impl Accounts {
             }
 
             // Try first the peers that can have used the most, and send none more than it can have used.
+            // Each of the two holders started with at most half of the limit, rounded up.
             let share = account.limit.div_ceil(2);
             let others = account.others.iter().enumerate().filter(|(index, _)| bit(*index) & !asked != 0);
             let others = others.map(|(index, other)| {
@@ -149,6 +152,7 @@ impl Accounts {
 
         for Forward { index, amount, asked } in forwards {
             let Some(account) = self.accounts.get_mut(name) else { return };
+            // The message has a running total, so that a duplicate refunds nothing twice.
             let total = account.others[index].unplaced.add_sent(amount);
             self.send(name, index, CallerOp::Unplaced { total, asked }, fleet);
         }

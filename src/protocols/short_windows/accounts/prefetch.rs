@@ -36,6 +36,8 @@ impl Sticky {
     fn new(name: AccountKey, account: &Account) -> Self {
         let limit = account.local_limit;
         let used = account.own_usage(name.start).used;
+        // The caller is light if one half of the limit covers this window's usage with a margin. Normally that is the
+        // rest at which the second half would be requested.
         // A request that cannot wait is rejected while the second half is fetched, so such callers get a larger margin.
         let expected = if account.cannot_wait {
             used.max(account.peak).saturating_mul(BURST_GROWTH)
@@ -73,6 +75,7 @@ impl Accounts {
     pub(crate) fn prefetch(&mut self, callers: &[Sticky], next: Window, fleet: &Snapshot) {
         for &Sticky { caller, limit, cannot_wait, is_light } in callers {
             let name = AccountKey { start: next.start(), caller };
+            // A leaving replica that has begun its handoff gathers no more rights.
             if self.shares.is_closed || !self.open(name, limit, fleet) {
                 continue;
             }
@@ -97,6 +100,7 @@ impl Accounts {
             return;
         }
 
+        // The second half is requested at most once. A caller that other replicas serve too fetches rights on demand.
         account.top_up_below = 0;
         if !account.is_shared && !account.is_contended() && !self.shares.is_closed {
             // The smallest request is enough, because a sole requester gets all that the primary has.

@@ -44,7 +44,8 @@ pub(super) fn request_rights(
         account.expect_share_at(*holder);
     }
 
-    // A replica that has left passed its quota to a successor, its handoff target. Recall it from there.
+    // A replica that has left passed its quota to a successor, its handoff target. Recall it from there. `left` lists
+    // the peers that may have rights left, whether or not they are still in the fleet.
     let left: Vec<usize> = (0..account.others.len()).filter(|index| account.others[*index].may_hold_rights).collect();
     for index in left {
         if let Some(target) = fleet.handoff_target_of(account.others[index].id) {
@@ -77,6 +78,7 @@ pub(super) fn request_rights(
     // because a slow reply would then bring both halves of a light caller's limit to this replica.
     let expects_share = account.others.iter().any(|other| other.has_its_share() && fleet.is_reachable(other.id));
     let shares_first = expects_share && (account.await_share(fleet.round_trip, now) || !is_retry);
+    // If both halves of the limit then arrive and are not needed, `give_back_second_half` returns one.
     account.has_recalled_both |= !shares_first && account.may_regain_both_halves();
 
     let mut waits = false;

@@ -39,6 +39,7 @@ impl Accounts {
         }
 
         for (holder, mut names) in std::mem::take(&mut self.stand_in.missed) {
+            // The rights of a window that has ended no longer matter. The set is sorted by window.
             while names.first().is_some_and(|name| name.start < self.current.start()) {
                 names.pop_first();
             }
@@ -48,6 +49,8 @@ impl Accounts {
                     let Some(account) = self.accounts.get_mut(name) else { continue };
                     let index = account.index_of(holder);
                     let left = account.spendable(name.start);
+                    // A `Return` that transfers nothing still makes the primary recall from this replica when it is
+                    // short.
                     if left > 0 {
                         self.send(name, index, CallerOp::Return { left }, fleet);
                     }
