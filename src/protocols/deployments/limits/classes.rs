@@ -36,10 +36,12 @@ struct ClassEntry {
 impl Classes {
     /// Replaces the configured classes. `is_used` returns whether a handle or permit still refers to a class number.
     pub(crate) fn configure(&mut self, classes: &[Class], is_used: impl Fn(ClassNo) -> bool) {
+        // No weight marks a class as removed. Those that are still configured get theirs back below.
         for known in &mut self.0 {
             known.weight = None;
         }
 
+        // A limit with classes always has the default class, at index 0. That index is never reused.
         if self.0.is_empty() && !classes.is_empty() {
             self.0.push(ClassEntry::new(&Class { name: DEFAULT_CLASS.into(), weight: 1 }));
         }
@@ -258,8 +260,10 @@ impl PeakDemand {
     /// window's quota is released in steps over time, `window` is the period of one step.
     pub(crate) fn record(&mut self, asked: &[u64], window: Window) {
         let length_ms = window.length().as_millis() as u64;
+        // A block is at least one window long, so that a window's peak is still known in the next one.
         let block = window.start().unix_ms() / BLOCK_MS.max(length_ms);
         if block > self.block {
+            // If a whole block has passed without a call, both peaks have expired.
             let is_next = block == self.block + 1;
             for peak in &mut self.peaks {
                 *peak = Peak { current: 0, previous: if is_next { peak.current } else { 0 } };

@@ -53,6 +53,7 @@ impl Limits {
         let others = limit.tracked.iter().copied().filter(|other| *other != key && self.keys[*other].enforced);
         let of_unit = others.filter(|other| self.keys[*other].key.quota.unit() == unit);
         let mut overlaps = of_unit.map(|other| {
+            // The quota that came into force first is the old one.
             if self.keys[other].ring.from() < from {
                 Overlap { old: other, new: key, until: self.keys[other].ring.until() }
             } else {
@@ -62,6 +63,7 @@ impl Limits {
 
         overlaps.find(|both| {
             let begins = self.keys[both.new].ring.from();
+            // Whether the window extends into the time in which the other quota is in force.
             let reaches = if both.new == key { window.start() < both.until } else { window.end() > begins };
             // Quotas of which neither ends, such as a minute and a day, do not replace each other.
             reaches && begins < both.until && both.until != Timestamp::NEVER

@@ -108,6 +108,7 @@ impl Learned {
     pub(crate) fn left_of(&self, quota: Quota, amount: u64, start: Timestamp, now: Timestamp) -> u64 {
         let configured = u128::from(quota.rate_per_minute()).max(1);
         let others = self.others.saturating_add(self.others / MARGIN_DIVISOR);
+        // `ours` is the amount per minute that the provider has for this fleet.
         let mut ours = u128::from(self.limit.saturating_sub(others));
 
         if let Some((used, left)) = self.seen {
@@ -125,9 +126,10 @@ impl Learned {
         }
 
         let ours = ours.max(configured / MIN_USABLE_DIVISOR);
-        // The reduction fades out as the estimate nears its expiry.
+        // The reduction fades out as the estimate nears its expiry. `weight` is in thousandths.
         let taken = configured.saturating_sub(ours) * u128::from(self.weight(now)) / 1_000;
         let left = u128::from(amount) * (configured - taken) / configured;
+        // Rounding must not take a small share away, because only a response can correct the estimate.
         (left as u64).max(amount.min(1))
     }
 
@@ -148,6 +150,8 @@ impl Learned {
         // Gradually release a little of what is set aside for clients outside this fleet, to probe whether they really
         // use it. Without quota we would send no requests and get no new rate-limit headers.
         let passed = now.since(self.at).as_millis();
+        // `still` is what should remain by now, after the outside usage since the report and a margin of 2% of the
+        // limit. Probes may take at most 1/3 of it.
         let still = left.saturating_sub(others * passed / minute + u128::from(self.limit) / 50);
         let probes = u128::from(self.limit) * passed / (PROBE_DIVISOR * minute);
         left.saturating_sub(rest).max(probes.min(still / 3))
@@ -188,6 +192,9 @@ impl Estimate {
     /// fits into what it leaves. An estimate from 429s alone is renewed only by another 429, and lasts until it expires.
     fn faded(&self, expects_headers: bool, now: Timestamp) -> Learned {
         let age = now.since(self.current.at);
+        // `left / whole` is the fraction that still counts. `seen` is set for a limit that resets every minute, whose
+        // report fades in its second minute. Other reports in headers fade at once. Peers do not send the source of an
+        // estimate, so `expects_headers` decides until this replica has a response of its own.
         let (left, whole) = match self.current.seen {
             Some(_) => ((2 * MINUTE).saturating_sub(age).min(MINUTE), MINUTE),
             None if self.has_headers.unwrap_or(expects_headers) => (LEVEL_FADE_OUT.saturating_sub(age), LEVEL_FADE_OUT),
@@ -233,6 +240,7 @@ impl ProviderEstimates {
     /// Estimates the usage per minute by clients outside this fleet, for a provider limit that resets every minute.
     fn used_by_others(&self, snapshot: UsageSnapshot, reported: ProviderLimit, used: u64) -> u64 {
         let passed = snapshot.at.unix_ms() % MINUTE.as_millis() as u64;
+        // `seen` is the outside usage so far in this minute, and `whole` extrapolates it to the full minute.
         let seen = reported.limit.saturating_sub(reported.left).saturating_sub(used);
         let whole = (u128::from(seen) * MINUTE.as_millis() / u128::from(passed)).min(u128::from(reported.limit));
 
@@ -249,6 +257,7 @@ impl ProviderEstimates {
     pub(crate) fn record_rejection(&mut self, quota: Quota, snapshot: UsageSnapshot) {
         let known = self.0.get(&quota.unit()).map(|known| known.faded(false, snapshot.at));
         let passed = snapshot.at.unix_ms() % MINUTE.as_millis() as u64;
+        // Near a minute's boundary, the provider may have counted the request in the other minute.
         let is_near_boundary = !UNAMBIGUOUS_MS.contains(&passed);
         if is_near_boundary || known.is_some_and(|known| minute_of(known.at) == minute_of(snapshot.at)) {
             return;
@@ -259,6 +268,7 @@ impl ProviderEstimates {
         let before =
             known.map_or(0, |known| u128::from(known.others) * u128::from(known.weight(snapshot.at)) / 1_000) as u64;
         let raised_by = |divisor: u64| before.saturating_add(limit / divisor).min(limit);
+        // Without a per-minute quota the usage is unknown. Assuming the whole limit leads to the smallest step.
         let used = snapshot.used[quota.unit() as usize].unwrap_or(limit);
 
         // A 429 in two consecutive minutes probably has the same cause, so raise the estimate of usage by clients
@@ -278,10 +288,12 @@ impl ProviderEstimates {
         };
 
         let largest = quota.largest_claim();
+        // No estimate leaves more than `largest`, so two large requests are not required to fit beyond that.
         let is_blocking = known.left_of(quota, largest, now, now) < amount.saturating_mul(2).min(largest);
         if is_blocking {
             // Peers of every release take this as a newer estimate, and any response in flight still replaces it.
             let at = known.at.plus(Duration::from_millis(1));
+            // A lowered limit is withdrawn too, and not only the outside usage.
             let limit = known.limit.max(quota.rate_per_minute());
             self.store(quota.unit(), Learned { limit, others: 0, seen: None, at }, true);
         }

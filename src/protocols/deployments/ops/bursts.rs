@@ -26,6 +26,7 @@ impl Deployments {
             return false;
         }
 
+        // A limit that was used up and is now largely refundable starts a new burst, which clears earlier rejections.
         let is_refundable =
             self.limits.in_force(limit, now).any(|key| self.is_largely_refundable(fleet, key, request, now));
         let saturation = self.limits[limit].saturated.entry(request.class).or_default();
@@ -35,6 +36,7 @@ impl Deployments {
         let arrived = now.minus(request.waited);
         let clock = fleet.time.clock;
         let ahead = || self.queues.ahead_of(limit, request, clock, AdmissionRequest::expected_usage);
+        // A queue older than `MAX_BURST_AGE_MS` is steady load, which would otherwise get the longer wait forever.
         let is_queue_young = || {
             let waited_ms = self.queues.waited_ms(limit, request.class, clock.minus(request.waited));
             waited_ms.is_none_or(|ms| u64::from(ms) < MAX_BURST_AGE_MS)
@@ -109,6 +111,7 @@ impl Deployments {
     /// Rechecks the requests that are queued in a burst. Rejects those that are no longer expected to fit, and asks for
     /// fresh usage estimates for the others.
     pub(crate) fn review_burst(&mut self, fleet: &mut Fleet, limit: LimitNo, now: Timestamp) {
+        // For each class, the expected usage of the requests so far that will fit. The others will take nothing.
         let mut ahead = BTreeMap::new();
         let mut will_fit = |queued: &Queued| {
             let request = &queued.request;
@@ -116,6 +119,7 @@ impl Deployments {
             // Other classes are left out, so that a brief queue of theirs does not end a long wait.
             let has_turn =
                 || self.turn_comes(fleet, limit, &queued.remaining(fleet.time.clock), *ahead, Claim::NOTHING, now);
+            // A request without the burst policy is never rejected by a review.
             let fits = request.burst().is_none()
                 || self.waits_long(limit, request, now) && has_turn()
                 || self.will_have_capacity(fleet, limit, request, *ahead, now);
@@ -148,6 +152,7 @@ impl Deployments {
             state.open.values().filter(|account| state.carry.is_some() || account.window.number() == current);
         let usages = accounts.map(|account| account.usage(&state.ring));
         let held = usages.fold(0_u64, |held, usage| held.saturating_add(usage.reserved.saturating_sub(usage.refunded)));
+        // No more can be refunded than is still reserved in those windows.
         let here = request.expected_refunds().amount(unit).min(held);
 
         // Add the refunds expected on peers from the quota that this replica transferred to them. Assume that their

@@ -36,11 +36,13 @@ impl Deployments {
         let state = &self.limits.keys[key];
         let quota = state.key.quota;
         let window = state.window_at(now);
+        // Skip the quotas that cannot be closed for over a minute.
         longest_closure(quota, state.mode_in(window))?;
 
         // The quota opens with the first window or release step that starts at or after `first`.
         let before = first.minus(Duration::from_millis(1));
         let until = state.slices.latest_step_period(state.window_at(before), before).end();
+        // A recount issues the window's rights if the history has all its usage, which holds from `coverage.since` on.
         let is_recounted =
             fleet.roster.lost_pods() != LostPods::Keep && window.start() >= self.recount.history.coverage.since;
         if first <= window.start() || until <= now || is_recounted || self.can_take_over(fleet, key, now) {

@@ -30,6 +30,7 @@ impl Deployments {
         let excesses = self.limits.in_force(limit, now).filter_map(|key| {
             let state = &self.limits.keys[key];
             let version = state.version_at(now);
+            // Windows under another amount are left out, because they would be compared with the wrong one.
             let open = state.open.values().filter(|account| account.key == version);
             let open = open.map(|account| (account.window, account.used_against_amount(&state.ring)));
             largest_excess(version.quota, &Vec::from_iter(self.recent.of(&version, now).chain(open)))

@@ -76,6 +76,7 @@ impl KeyState {
         let used = self.used_by_class(before);
         if let Some((shares, previous)) = self.class_windows.as_mut().and_then(|all| all.with_previous(number)) {
             shares.continue_backlogs(previous);
+            // Only a bucket's quota outlives its slice, so only there does earlier usage affect the order of service.
             if self.slices.lifetime > 1 {
                 shares.continue_order(previous, &used);
             }
@@ -95,6 +96,8 @@ impl KeyState {
         }
 
         let has_rights = self.open.get(&number).is_some_and(|account| account.mode.has_rights());
+        // Guarantees must be covered by owned quota, without the allowance of `elastic` mode. In `sum` mode nothing is
+        // owned, so the balance stands in.
         let rights = if has_rights { self.owned(number).max(0) as u64 } else { left };
         class_shares.within_floors(class, open, left, rights, &used)
     }
@@ -134,6 +137,7 @@ impl Deployments {
 
         self.init_class_shares(fleet, key, number);
         let state = &self.limits.keys[key];
+        // Cover any class's negative balance first, so that the quota for that is not handed out.
         state.ring.pay_debts(number);
         if state.has_guarantees(number) {
             // If any class has a guaranteed share, move quota to this class from any other class without restriction.
@@ -175,6 +179,7 @@ impl Deployments {
         let numbers: Vec<u64> = open.map(|account| account.window.number()).collect();
 
         let state = &self.limits.keys[key];
+        // Only a queue whose first request may wait for long can be a backlog, so other queues count as empty.
         let may_wait = |class| {
             self.has_long_queue(state.limit, class, now)
                 && self.queues.first_of(state.limit, class).is_some_and(|first| first.wait > SHORT_WAIT)
@@ -192,6 +197,7 @@ impl Deployments {
         for number in numbers {
             self.init_class_shares(fleet, key, number);
             let state = &mut self.limits.keys[key];
+            // Cover any class's negative balance first, so that the quota for that is not handed out.
             state.ring.pay_debts(number);
             state.continue_backlogs(number, now);
 
@@ -273,6 +279,7 @@ impl Deployments {
         let lacks_quota = |key: KeyNo| {
             let unit = self.limits.keys[key].key.quota.unit();
             let wanted = self.queues.amount(limit, request.class, unit).saturating_add(request.claim.amount(unit));
+            // Plenty means at least `SCARCE_REQUESTS` times what the class's queue and this request need.
             self.obtainable(fleet, key, request.class, now) / SCARCE_REQUESTS < wanted
         };
         let is_short = is_rejected || self.limits.in_force(limit, now).any(lacks_quota);
@@ -308,6 +315,7 @@ impl Deployments {
             let asked = asked.min(Quota::MAX_AMOUNT);
             let can = share.can.min(Quota::MAX_AMOUNT);
             report.uses.insert(class, ClassUsage { used, asked, can, is_short: share.is_short, has_queue });
+            // Only a report that is addressed to this replica has the totals of transfers.
             if shares.share.is_some() {
                 let max = Quota::MAX_AMOUNT as i64;
                 report.handed.taken.insert(class, share.taken.clamp(-max, max));
@@ -425,6 +433,7 @@ impl Deployments {
         let latest = account.released_steps().saturating_sub(1);
         let release_step = slices.step_period(account.window, latest);
         let Some(shared) = state.class_windows.as_ref() else { return };
+        // Each release step is split once.
         if shared.shares(number).is_some_and(|class_shares| class_shares.release_step() == release_step) {
             return;
         }
@@ -450,6 +459,7 @@ impl Deployments {
         let now = fleet.time.now;
         let amount = self.scale_to_provider(key, account.key.quota, amount, release_step.start(), now);
 
+        // `common` is set only in `sum` mode, where the classes divide what the whole fleet may use.
         let common = self.ceiling(fleet, key, account.window, fleet.time.now);
         let share = match (account.released_steps(), common) {
             (_, Some(ceiling)) => ceiling,
@@ -476,6 +486,7 @@ impl Deployments {
             // A queue would take everything before the first tick.
             class_shares.age(&used, now);
         }
+        // In a bucket, each class also keeps the part of its guarantee that it left unused in earlier slices.
         state.refill_floors(state.window_at(now).number());
     }
 

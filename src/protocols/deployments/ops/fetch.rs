@@ -53,10 +53,12 @@ impl Deployments {
         if need == 0 {
             return;
         }
+        // `need` is what this call lacked. `want` fills the balance to the same level as a prefetch does.
         let mut want = (2 * self.prefetch_threshold(key)).saturating_sub(available).max(need);
 
         let peers = self.reachable(fleet, now);
         let mut donors: Vec<Donor> = self.donors(fleet, key, window, Some(class), &peers).collect();
+        // Only one request can be outstanding to each peer. `hint` is a peer's last reported balance.
         donors.retain(|donor| !self.has_outstanding_request(fleet, key, window, donor.actor, donor.id, now));
         donors.sort_unstable_by_key(|donor| (Reverse(donor.hint), donor.actor));
 
@@ -69,6 +71,7 @@ impl Deployments {
                 waiting_ms: 0,
             };
             self.send_request(fleet, key, window, donor, part, now);
+            // Fetch at most once per tick, unless quota arrives sooner.
             self.limits[limit].next_fetch = now.plus(fleet.time.interval);
 
             need -= part.need;

@@ -24,7 +24,9 @@ impl Deployments {
         request: &AdmissionRequest,
         now: Timestamp,
     ) -> bool {
+        // `back` is the caller's estimate of what this replica's requests in flight will refund.
         let back = request.burst().map(|burst| burst.estimate.back);
+        // A request tries its other deployments first, and a wait that only covers a transfer is too short for refunds.
         request.policy.is_last()
             && request.wait > MAX_TRANSFER_WAIT
             && self.limits.in_force(limit, now).all(|key| {
@@ -40,12 +42,14 @@ impl Deployments {
 
     /// Returns how long a request should wait for a transfer of quota that peers are known to have.
     pub(crate) fn transfer_wait(&self, fleet: &Fleet, request: &AdmissionRequest, now: Timestamp) -> Duration {
+        // Under `Only`, the whole `wait` is meant for transfers. A wait that is short anyway is not shortened either.
         if request.wait <= MAX_TRANSFER_WAIT || matches!(request.policy, WaitPolicy::Only { .. }) {
             return request.wait;
         }
 
         let peers = self.reachable(fleet, now);
         let slowest = peers.iter().filter_map(|(_, id)| fleet.peers.get(*id)).map(|peer| peer.rtt_ms).max();
+        // Four round trips leave time for a request and its retries.
         let least = Duration::from_millis(4 * slowest.unwrap_or(0)).clamp(MIN_TRANSFER_WAIT, MAX_TRANSFER_WAIT);
         wait_for_peers(least, fleet.slowest_link(now)).min(request.wait)
     }
@@ -143,6 +147,7 @@ impl Deployments {
             refunded += row.refunded as f64;
         }
 
+        // The cast turns a negative result into 0, if peers have already refunded more than expected.
         (reserved * state.refund_ratio() - refunded) as u64
     }
 
@@ -173,6 +178,7 @@ impl Deployments {
 
         let next = state.window_after(now);
         let length = state.slices.length();
+        // The number of windows that start within the wait.
         let starts = 1 + end.since(next.start()).as_millis() / length.as_millis().max(1);
         let replicas = self.replicas_in(fleet, None, next).max(1);
         let amount = self.usable_by(key, state.slices.amount, next, claim, end, now);
@@ -181,6 +187,7 @@ impl Deployments {
             0 => (u128::from(amount) * starts).div_ceil(u128::from(replicas)),
             share => u128::from(share) * starts,
         };
+        // Quota expires, so no more than a full window or bucket is available at once.
         new.min(u128::from(state.slices.max_spendable())) as u64
     }
 
@@ -192,11 +199,13 @@ impl Deployments {
         let Some(account) = state.open.get(&state.window_at(now).number()) else { return 0 };
 
         let idle_for = now.since(self.limits[state.limit].peers_busy);
+        // A long `wait` must not keep counting on peers that have stopped.
         if idle_for > wait.min(MAX_BURST_AGE) {
             return 0;
         }
 
         // A peer that has just got quota may have reserved it before its row arrives.
+        // A row is repeated for `SENDS` ticks, or waits for up to `rounds` ticks if quotas take turns.
         let row_delay = fleet.time.interval.saturating_mul(self.cursors.rounds.max(SENDS.into()));
         let are_rows_current = idle_for > row_delay + fleet.slowest_link(now);
         if are_rows_current && !account.peers.values().any(|row| row.may_refund()) {
@@ -226,6 +235,7 @@ impl Deployments {
         let Some(account) = state.open.get(&current.number()) else { return 0 };
         let usage = account.usage(&state.ring);
 
+        // Learn from the earlier windows. One that was opened after its end has only the boundary guard's charges.
         let before =
             state.open.values().filter(|account| account.window.number() < current.number() && !account.is_late);
         let mut reserved = 0_u128;
@@ -239,6 +249,7 @@ impl Deployments {
         }
 
         // A limit that was idle until just now has no refund rate to measure, so fixed ratios stand in for it.
+        // `begun` is the window's first request, because a burst can begin late in it.
         let begun = state.used_from.max(current.start());
         if reserved == 0 && now.since(begun) <= wait {
             let net_transferred = self.net_transferred(fleet, key, wait, now);
@@ -246,6 +257,7 @@ impl Deployments {
             let ended = u128::from(usage.refunded) * FIRST_REFUND_RATIO.1 / FIRST_REFUND_RATIO.0;
             let back = |amount: u128| amount * BURST_REFUND_RATIO.0 / BURST_REFUND_RATIO.1;
             let first = back(u128::from(usage.reserved.saturating_add(net_transferred)).saturating_sub(ended));
+            // The caller's estimate, `known`, covers only this replica's requests. Add the refunds expected of peers.
             let first = known.map_or(first, |known| first.min(u128::from(known) + back(net_transferred.into())));
             // `first` is the expected refund from requests in flight. It lets queued requests run, so add the refunds
             // that those will make in turn.
@@ -266,6 +278,7 @@ impl Deployments {
         let rates = rates.into_iter().filter(|(amount, _)| *amount > 0);
         let soon = rates.map(|(amount, within)| amount * wait.as_millis() / within.as_millis().max(1)).min();
 
+        // Expect no more than arrives within the wait, and no more than the caller's own estimate.
         (outstanding.min(soon.unwrap_or(outstanding)) as u64).min(known.unwrap_or(u64::MAX))
     }
 }

@@ -23,9 +23,12 @@ impl KeyState {
             return;
         }
 
+        // The previous open slice's number, and the classes' floors in it.
         let mut earlier: Option<(u64, Vec<u64>)> = None;
         for number in self.open.keys().filter(|number| *number <= current).collect::<Vec<_>>() {
             let shares = |from: u64| self.carry.as_ref().map_or(0, |carry| carry.shares_alive(from, number));
+            // `alive` is this replica's unexpired shares of all earlier slices. `between` is those after the previous
+            // open slice, which its floors do not include.
             let alive = shares(0);
             let between = shares(earlier.as_ref().map_or(0, |(number, _)| number + 1));
 
@@ -56,6 +59,7 @@ impl Deployments {
             self.limits.keys[key].set_guarantees(&guarantees);
         }
 
+        // Guarantees close the fast path, and removing the last one opens it again.
         self.update_queued_bits(fleet, limit);
     }
 
@@ -84,6 +88,7 @@ impl Deployments {
             return;
         }
 
+        // The original share is not stored, so it is estimated as an even part of what has been released.
         let replicas =
             self.checkpoint.as_ref().and_then(|checkpoint| checkpoint.replicas_at(account.window.start())).unwrap_or(1);
         let share = account.key.quota.slices().released(account.released_steps()).div_ceil(replicas.max(1));

@@ -39,10 +39,12 @@ impl Deployments {
             let in_history = history.used_by(named, |id| id != me && id.started() > newest);
             let rows = account.peers.values().filter(|row| self.actors.id_of(row.peer).started() > newest);
             let in_rows = rows.map(|row| row.reserved.saturating_sub(row.refunded)).fold(0, u64::saturating_add);
+            // The history and the rows describe the same usage, so they are not added up.
             own.saturating_add(in_history.max(in_rows))
         };
 
         let mut known = KnownUsage { used: used_by_newer(Timestamp::ZERO), is_incomplete: false };
+        // A total is the fleet's usage as stored in a state file, and covers the replicas that started up to `newest`.
         // Totals overlap each other, so take the largest. Only replicas that started after a total are added to it.
         for total in history.totals(named) {
             if total == Total::UNRECORDED {
@@ -62,6 +64,7 @@ impl Deployments {
     pub(super) fn usage_of_slices(&self, fleet: &Fleet, key: KeyNo, now: Timestamp) -> Vec<KnownUsage> {
         let state = &self.limits.keys[key];
         let mut usage = Vec::from_iter(state.unexpired_slices(now).map(|slice| self.known_usage(fleet, key, slice)));
+        // The history has the usage of long quotas. With one round, every row is sent in every tick.
         if is_long(state.key.quota) || self.cursors.rounds <= 1 {
             return usage;
         }
@@ -70,6 +73,8 @@ impl Deployments {
         // without any counts like the one after it.
         let rows = state.open.values().flat_map(|account| account.peers.values());
         let Some(oldest_user) = rows.map(|row| self.actors.id_of(row.peer).started()).min() else { return usage };
+        // The slices in question ended after the oldest peer with a row had certainly started, and before this replica
+        // did.
         let missed = oldest_user.plus(EPSILON * 2)..=fleet.roster.me().started();
         for (age, slice) in state.unexpired_slices(now).enumerate().skip(1) {
             if missed.contains(&slice.end()) && usage[age].used == 0 {
@@ -96,6 +101,7 @@ impl Deployments {
         let name_of = |state: &KeyState| WindowKey::of(&state.key, state.window_at(now));
         let in_force = self.limits.in_force(state.limit, now).map(|key| name_of(&self.limits.keys[key]).shape);
         let shapes: BTreeSet<u64> = in_force.chain([name_of(state).shape]).collect();
+        // A window counts as much longer if it ends more than twice this quota's length from now.
         let latest_end = now.plus(state.slices.length() * 2 * state.slices.lifetime as u32);
 
         let windows = self.recount.history.windows_of_unit(name_of(state)).into_iter();
@@ -116,6 +122,8 @@ impl Deployments {
         self.mark_predecessors_usage(key, now);
 
         let state = &self.limits.keys[key];
+        // Only long buckets and sliding windows can lack a record. Peers without takeovers still record recounted
+        // windows.
         if !is_long(state.key.quota) || is_recounted(state.key.quota) {
             return;
         }
@@ -147,6 +155,7 @@ impl Deployments {
         }
         self.mark_predecessors_usage(key, now);
 
+        // The total includes no replica that started after this time, so their usage can be added to it later.
         let newest = fleet.roster.newest_start();
         let quota = self.limits.keys[key].key;
         for slice in self.limits.keys[key].unexpired_slices(now) {

@@ -34,6 +34,7 @@ impl Deployments {
         // A peer carries nothing into a slice that it opens early or late, so its first row lacks its savings.
         let is_outside = now < slice.start() || (slice.end() <= now && !fleet.roster.is_too_early(slice));
         let lacks_savings = is_outside && row.version <= 1 && row.reserved == 0 && row.given.is_empty();
+        // A repeated or outdated row must not replace a newer balance.
         if lacks_savings || previous.is_some_and(|previous| u64::from(previous.version) >= row.version) {
             return;
         }
@@ -52,6 +53,7 @@ impl Deployments {
         let current = state.window_at(standing.window_start);
         let slices = standing.quota.slices();
 
+        // `own` is this replica's unspent rights. `spendable` also includes the allowance of `elastic` mode.
         let (own, spendable) = match state.open.get(&current.number()) {
             Some(account) => {
                 // The next tick or request carries this over.
@@ -63,6 +65,7 @@ impl Deployments {
                 (share as i64 + carried, standing.spendable)
             }
         };
+        // Savings in the state file belong to this replica, although they are not in its wallet yet.
         let stored = self.checkpoint.as_ref().map_or(0, |checkpoint| checkpoint.savings_of(&state.key, now));
         let own = own + stored as i64;
         let spendable = spendable + stored;
@@ -93,6 +96,7 @@ impl Deployments {
 
         let limit = standing.limit;
         let capacity = self.scale_to_provider(key, standing.quota, limit, current.start(), now);
+        // A listed address that has not replied has an even part set aside for it, which is out of reach.
         let unanswered = fleet.roster.sharing_addresses_in(current.start());
         let members = fleet.roster.sharing_peers().count() as u64 + 1 + unanswered;
         // Tokens that are out of reach or above the provider's limit do not count as used. Before this replica has
@@ -109,6 +113,7 @@ impl Deployments {
         // Each replica refills only its own part, so the emptiest part takes longest.
         let missing = capacity.saturating_add_signed(lowest.saturating_mul(-(members as i64))).max(used);
         let refills_needed = if used == 0 { 0 } else { missing.div_ceil((capacity / slices.lifetime).max(1)) };
+        // The cap keeps a huge debt from overflowing the duration.
         let full_at = current.start().plus(slices.length() * refills_needed.min(u16::MAX.into()) as u32);
 
         Standing {
@@ -157,6 +162,7 @@ impl Refills<'_> {
         let current = self.current.number();
 
         let reported = self.deployments.balances.get(Shape::of(&state.key), peer);
+        // A report from a slice whose refill has expired shows nothing of the current balance.
         let Some(reported) = reported.filter(|balance| balance.slice.number() + state.slices.lifetime > current) else {
             return self.sum(unexpired_in(current), share);
         };
@@ -172,6 +178,7 @@ impl Refills<'_> {
         // A balance above the peer's own shares was inherited. It lasts only while the departed replicas' shares do.
         let inherited = (balance - self.sum(unexpired_in(slice), share)).max(0);
         let inherited = inherited.min(self.sum(unexpired_in(current), |refill| refill.inheritable));
+        // Add the refills since the report. The peer cannot hold more than the shares that have not expired.
         (balance + self.sum(slice + 1..=current, share)).min(self.sum(unexpired_in(current), share) + inherited)
     }
 

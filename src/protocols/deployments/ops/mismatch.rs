@@ -95,6 +95,7 @@ impl Deployments {
         if known.is_some_and(|known| known.since > since) {
             return;
         }
+        // Only a new entry grows the map, so that is when departed peers are dropped.
         if known.is_none() {
             limit.mismatches.retain(|(peer, _), _| !fleet.roster.is_gone(*peer));
         }

@@ -1,5 +1,8 @@
 //! The operations of [`Deployments`](super::Deployments), such as admitting requests, transferring quota and opening
 //! windows. They borrow the fleet to read its members and to send messages.
+//!
+//! In these files, `key` is the local index of a quota, `ring` holds its wallets, `number` is a window's number and
+//! `actor` is a replica's local index. `fleet.attached` is false on a standalone replica, which has no peers.
 
 pub(crate) mod admit;
 pub(crate) mod buckets;

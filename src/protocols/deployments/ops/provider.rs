@@ -21,6 +21,7 @@ impl Deployments {
         for key in self.limits.in_force(limit, now) {
             let state = &self.limits.keys[key];
             let quota = state.key.quota;
+            // Only a fixed minute counts usage over the same period as a provider's limit that resets every minute.
             if quota.kind() == WindowKind::Fixed && quota.window().duration() == MINUTE {
                 used[quota.unit() as usize] = Some(state.used_in(state.window_at(now)));
             }
@@ -35,6 +36,7 @@ impl Deployments {
             self.limits[limit].upstream.learn(snapshot, *provider_limit);
         }
 
+        // A rejection without figures does not show which unit ran out, so it is attributed to the limit's first quota.
         let first = self.limits.in_force(limit, snapshot.at).next();
         if reported.is_empty()
             && let Some(key) = first
@@ -56,10 +58,12 @@ impl Deployments {
     ) {
         let now = fleet.time.now.max(now);
         let Some(number) = self.limits.number_of(limit) else { return };
+        // An estimate from further in the future than two clocks can differ would keep newer ones from being stored.
         if learned.at > now.plus(EPSILON * 2) || now.since(learned.at) >= ESTIMATE_TTL {
             return;
         }
 
+        // A faulty peer may report any number.
         let max = Quota::MAX_AMOUNT;
         let Learned { limit, others, seen, at } = learned;
         let seen = seen.map(|(used, left)| (used.min(max), left.min(max)));
@@ -124,6 +128,7 @@ impl Deployments {
     ) -> u64 {
         let Some(known) = self.provider_limit(key, now) else { return amount };
         let state = &self.limits.keys[key];
+        // Both ends are exclusive. The window's own end would be evaluated as the start of the next one.
         let last_moment = window.end().min(deadline).minus(Duration::from_millis(1)).max(now);
         let usable = known.left_of(state.key.quota, amount, last_moment, now);
 

@@ -16,6 +16,7 @@ impl Deployments {
             return;
         }
 
+        // A recount needs this usage even if the quota is unknown here or the row is ignored below.
         self.record_history(fleet, row, now);
         let Some((key, window)) = self.limits.find_or_hold(&row.key, row.window, now) else {
             fleet.notes.ignored.unknown_key += 1;
@@ -45,10 +46,12 @@ impl Deployments {
             return;
         }
 
+        // This compares the row with the stored one, so it must come before the merge.
         self.record_balance(fleet, key, window, actor, row, now);
         let state = &mut self.limits.keys[key];
         let account = state.open.get_mut(&window.number()).expect("opened above");
         let Merged { credit, rejected, changed, is_busy } = account.merge(actor, row, &given, &state.ring);
+        // A relayed row is no reply.
         if from == row.replica
             && let Some(exchange) = account.requests.get_mut(&actor)
         {
@@ -58,6 +61,7 @@ impl Deployments {
 
         let peer = account.peers.get_mut(&actor).expect("merged above");
         if changed {
+            // Logging the change makes this replica relay the row to other peers.
             peer.changed = self.cursors.changes.record(RowId { key, window: window.number(), actor });
             fleet.roster.record_activity(row.replica, now);
         }
@@ -75,6 +79,8 @@ impl Deployments {
         }
 
         if credit > 0 {
+            // A transfer ends the pause between fetches. In a bucket, it may have arrived in an ended slice, and must
+            // be carried over before queued requests can spend it.
             self.limits[limit].next_fetch = now;
             self.carry_over(fleet, key, now);
             self.serve(fleet, limit, now);

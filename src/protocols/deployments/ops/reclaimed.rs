@@ -18,6 +18,8 @@ impl Deployments {
             // Recounted steps are left out, because the recount has withdrawn any of their shares that existed twice.
             let steps = (account.recounted_steps.into()..account.released_steps())
                 .map(|step| (slices.step_period(window, step), slices.step_amount(step)));
+            // A bucket's account also holds the shares of its earlier unexpired slices. For other windows this is
+            // empty.
             let carried = (window.number() + 1).saturating_sub(slices.lifetime)..window.number();
             let periods = steps.chain(carried.map(|number| (slices.earlier(window, number), slices.amount)));
 

@@ -34,6 +34,7 @@ impl KeyState {
         self.open.values().filter(|account| account.window.number() >= row.window).find_map(|account| {
             let window = account.window.number();
             let first_actor = if window == row.window { row.actor } else { ReplicaIndex::ME };
+            // This replica has the lowest index, so its row comes first. With version 0 it has published none.
             let own = (first_actor == ReplicaIndex::ME && account.version > 0).then_some(ReplicaIndex::ME);
             let actor =
                 own.or_else(|| Some(account.peers.range(first_actor..=ReplicaIndex(u16::MAX)).first()?.peer))?;
@@ -52,6 +53,7 @@ impl Deployments {
         }
         let to = reachable[self.random.below(reachable.len() as u64) as usize];
         let theirs = self.actors.known(to);
+        // The position in the change log up to which this peer has been sent the changes.
         let since = fleet.peers.get(to).map_or(0, |peer| peer.relayed);
 
         // Skip the peer's own usage reports. Also skip a change log entry if the same report has changed again since,
@@ -85,6 +87,7 @@ impl Deployments {
     /// Returns the next usage report (row) in the round-robin resend, wrapping around after the last one.
     fn next_resent(&mut self) -> Option<RowId> {
         let turn = self.cursors.next_resent;
+        // Search from the cursor on, then the later quotas, and then from the first quota to the cursor's own again.
         let others = self.limits.active.range(turn.key.next()..).chain(self.limits.active.range(..=turn.key));
         let mut positions =
             iter::once(turn).chain(others.map(|key| RowId { key: *key, window: 0, actor: ReplicaIndex::ME }));

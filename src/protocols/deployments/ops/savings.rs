@@ -57,6 +57,7 @@ impl Deployments {
         keys.retain(|key| {
             let state = &self.limits.keys[*key];
             let slice = state.window_at(now);
+            // Only a bucket's shares outlive their slice.
             state.slices.lifetime > 1
                 && self.limits.may_transfer(*key, slice, now)
                 && self.open(fleet, *key, slice, now).is_some()
@@ -75,6 +76,7 @@ impl Deployments {
         let mut buckets = self.open_buckets(fleet, now);
         let reachable = fleet.roster.everybody().map(|(id, ..)| id).filter(|id| fleet.is_reachable(*id, now));
         let (leaving, staying): (Vec<_>, Vec<_>) = reachable.partition(|id| fleet.roster.is_gone(*id));
+        // With nothing to pass on or no peer to take it, continue only to finish repeating earlier messages.
         if (buckets.is_empty() || leaving.is_empty() && staying.is_empty()) && !self.savings.is_sending() {
             return;
         }
@@ -89,6 +91,8 @@ impl Deployments {
             }
         }
 
+        // The heir should have joined and run a release with the newer protocols. Ids sort by start time, so the
+        // largest one is the newest.
         let is_ready = |id| fleet.roster.has_joined(id) && fleet.support.of(id) == Some(true);
         if let Some(heir) = staying.into_iter().max_by_key(|id| (is_ready(*id), *id)) {
             for key in buckets {
@@ -100,6 +104,7 @@ impl Deployments {
             }
         }
 
+        // An unreachable peer's version is not worth waiting for.
         let knows_version = |id| fleet.support.of(id).is_some() || !fleet.is_reachable(id, now);
         let Some(messages) = self.savings.next_messages(knows_version) else { return };
         for savings in messages {
@@ -124,6 +129,8 @@ impl Deployments {
             return;
         }
 
+        // Record this slice as taken before holding shares of it or of earlier ones, or a successor could take them
+        // again.
         self.freeze_slice(fleet, current, now);
         self.savings.forget_expired(now);
         self.repay_loan(fleet, key, from, now);
@@ -131,6 +138,7 @@ impl Deployments {
         for (number, total) in savings.totals {
             let Some(slice) = self.limits.keys[key].spendable_slice(number, now) else { continue };
             let state = &mut self.limits.keys[key];
+            // The totals are cumulative and are repeated, so only their growth is added.
             let amount = self.savings.merge(from, Shape::of(&state.key), slice.start(), total);
             state.add_savings(Share { slice: number, amount }, now);
         }
@@ -180,6 +188,7 @@ impl Deployments {
             }
 
             let state = &mut self.limits.keys[key];
+            // Take the unspent shares up to the current slice first. What then remains was borrowed from peers.
             let mut shares = state.take_savings(current.number(), next.number());
             shares.extend(state.take_borrowed(current.number()));
 
@@ -202,6 +211,7 @@ impl Deployments {
         if state.open.contains_key(&state.window_at(now).number()) {
             for share in checkpoint.take_savings(&state.key, now) {
                 state.add_savings(share, now);
+                // Peers may have taken over these tokens while no process ran here, so they can be taken back.
                 self.takeovers.add_restored(Shape::of(&state.key), state.window_at(now), share.amount);
             }
         }

@@ -35,11 +35,13 @@ impl KeyState {
             return false;
         }
 
+        // Peers assume this only of a bucket of up to a minute that is split into shares and has no classes.
         let is_plain = slice.key.quota.has_short_slices() && slice.mode.has_rights() && !self.ring.has_classes();
         if !is_plain || slice.usage(&self.ring).reserved != 0 || slice.given() != 0 || slice.received() != 0 {
             return false;
         }
 
+        // An unused slice that has ended has nothing to report.
         if now >= slice.window.end() {
             return true;
         }
@@ -50,6 +52,7 @@ impl KeyState {
         // A slice's refill makes up for this much. In the current slice, only the rounding of each share is ignored.
         let refill = even / slices;
         let tolerance = if now < slice.window.start() { refill } else { refill.min(slices) };
+        // Only rows show peers when the savings inherited from a departed replica expire, so those are always sent.
         even > 0
             && current.window.number() > carry.inherited_until
             && current.lendable(&self.ring).abs_diff(even as i64) <= tolerance
@@ -76,6 +79,7 @@ impl Deployments {
         for (index, key) in keys.iter().copied().enumerate() {
             if budget == 0 {
                 self.cursors.next_published = key;
+                // The budget covered `index` quotas, so all of them take this many ticks.
                 self.cursors.rounds = keys.len().div_ceil(index) as u32;
                 return;
             }
@@ -97,6 +101,7 @@ impl Deployments {
                     continue;
                 }
 
+                // With nothing in flight or queued, peers should stop waiting for this replica's refunds.
                 if is_idle {
                     account.mark_settled(&state.ring);
                 }
@@ -109,6 +114,7 @@ impl Deployments {
                 let window = account.window;
                 self.repeat_transfers(fleet, key, window);
                 if fleet.attached && self.send_class_report(fleet, key, window, None) {
+                    // A class report counts as two rows.
                     budget = budget.saturating_sub(2);
                 }
 
@@ -140,6 +146,7 @@ impl Deployments {
         let state = &mut self.limits.keys[key];
         let Some(account) = state.open.get_mut(&window.number()) else { return };
 
+        // A changed row must also reach the other peers, in the next ticks and through relaying.
         if account.publish(&state.ring, state.demand, may_transfer) {
             account.repeat = SENDS;
             account.changed =
@@ -148,6 +155,7 @@ impl Deployments {
 
         let total = account.given_to(actor);
         let mut given = if total > 0 { vec![(id, total)] } else { Vec::new() };
+        // A row has no field for this flag, so it is encoded as a transfer of 0 from this replica to itself.
         if account.is_settled {
             given.push(Row::settled_marker(me));
         }
@@ -191,6 +199,7 @@ impl Deployments {
         let Some(account) = state.open.get(&window.number()) else { return Vec::new() };
 
         let mut given: Vec<_> = account.given_by(actor).map(|(to, total)| (self.actors.id_of(to), total)).collect();
+        // A row has no field for this flag, so it is encoded as a transfer of 0 from this replica to itself.
         if actor == ReplicaIndex::ME && account.is_settled {
             given.push(Row::settled_marker(fleet.roster.me()));
         }

@@ -30,6 +30,8 @@ impl Deployments {
         let slices = quota.slices();
         let limit = slices.max_spendable();
 
+        // `balance` is what this replica can spend, `owned` its unspent rights, and `reachable` those of reachable
+        // peers.
         let (used, balance, owned, reachable) = match state.open.get(&window.number()) {
             Some(account) => (
                 state.used_in(window),
@@ -127,6 +129,7 @@ impl Deployments {
         let Some(carry) = &state.carry else { return (first, 0) };
         let number = window.number();
         let unallocated = carry.peek_unallocated(number);
+        // This slice's share may have been taken already, and then does not come again.
         let first = if unallocated.start > number { 0 } else { first };
         let late = unallocated.map(|number| share(slices.earlier(window, number), slices.amount)).sum();
         (first, carry.left_for(number, late, &state.open, &state.ring))
@@ -156,6 +159,8 @@ impl Deployments {
         request: &AdmissionRequest,
         now: Timestamp,
     ) -> Denied {
+        // A request can be rejected although nothing is short, as on a leaving replica. Any quota then serves to start
+        // with.
         let key = match shortfall {
             Some(shortfall) => shortfall.key,
             None => self.limits.in_force(limit, now).next().unwrap_or(self.limits[limit].keys[0]),
@@ -184,6 +189,7 @@ impl Deployments {
         let Outlook { earliest, key, standing } = last;
 
         let amount = required(&request.claim, standing.quota.unit());
+        // If the clock has stepped back, this replica stays in its windows until the clock has caught up.
         let retry_after = fleet.time.behind(fleet.time.clock) + earliest + self.jitter(key, earliest);
         let obstacle = self.obstacle(fleet, key, &standing, amount, now);
         // The retry time of a bucket comes from its recent usage, but users see its level.
@@ -210,6 +216,7 @@ impl Deployments {
         now: Timestamp,
     ) -> Option<Obstacle> {
         let state = &self.limits.keys[key];
+        // `in_time` is the quota here and at reachable peers. `vested` is the part of the limit released so far.
         let in_time = standing.spendable + standing.margin_reachable;
         // There is no obstacle if the fleet lacks the amount, if it is within reach, or if no peer can hold rights.
         if fleet.roster.is_leaving() {
@@ -249,6 +256,7 @@ impl Deployments {
         let current = state.window_at(now);
         let queue_time = self.queue_time(fleet, key, request.class, now);
 
+        // The request needs a transfer, or else a takeover, or else new quota. A lifetime above 1 means a token bucket.
         let earliest = if standing.spendable + standing.margin_reachable >= amount && queue_time.is_zero() {
             TRANSFER_TIME.min(window)
         } else if let Some(time) = self.takeover_time(fleet, key, request, now) {
@@ -277,6 +285,7 @@ impl Deployments {
     fn jitter(&mut self, key: KeyNo, earliest: Duration) -> Duration {
         let state = &self.limits.keys[key];
         let length = state.slices.length();
+        // The backlog is the demand, in units per second, that accumulates until the earliest retry.
         let backlog = u128::from(state.demand) * earliest.as_millis() / 1_000;
         let backlog_ms = backlog.saturating_mul(length.as_millis()) / u128::from(state.slices.amount);
 

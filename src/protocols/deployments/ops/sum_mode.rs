@@ -63,6 +63,7 @@ impl Deployments {
             return 0;
         }
 
+        // In `sum` mode, `margin_unreachable` is the unused quota that this replica cannot spend.
         let unused = self.quota_status(fleet, key, now).margin_unreachable;
         unused.min(self.margin(fleet, key, window, now).unwrap_or(0)) / (fleet.roster.peers().count() as u64 + 1)
     }
@@ -124,6 +125,7 @@ impl Deployments {
             let rows = state.open.values().rev().filter_map(|account| account.peers.get(&actor?));
             let rate = rows.map(|row| u64::from(row.demand)).next().unwrap_or(state.demand);
 
+            // If the send budget makes quotas take turns, a report waits for up to `rounds` ticks.
             let silence = fleet.peers.get(id).map_or(age, |peer| {
                 now.since(peer.last_seen)
                     + fleet.time.interval * self.cursors.rounds

@@ -63,6 +63,7 @@ impl Deployments {
         self.limits.in_force(limit, now).all(|key| {
             let state = &self.limits.keys[key];
             let unit = state.key.quota.unit();
+            // At least 1, because the supply is rounded down to multiples of it.
             let usage = request.expected_usage().amount(unit).max(1);
             let ahead = ahead.amount(unit);
             let supply = self.supply_within_wait(fleet, key, request, ahead == 0, now);
@@ -74,6 +75,7 @@ impl Deployments {
             // What remains of a window expires, unless it is a bucket's slice. So only whole requests count as served.
             let request_size = if state.slices.lifetime > 1 { 1 } else { usage };
             let is_reached = for_class(supply.in_multiples_of(request_size)) >= ahead.saturating_add(usage);
+            // The request is admitted with its whole reservation, which can exceed its expected usage.
             let fits = for_class(supply.in_multiples_of(1)) >= request.claim.amount(unit);
             is_reached && fits
         })
@@ -99,6 +101,7 @@ impl Deployments {
         let refunds = self.burst_refunds(fleet, key, request, now);
         let here = state.balance(window.number()).saturating_add_unsigned(refunds);
 
+        // The deadline is exclusive, so a window that starts exactly then does not count.
         let last_window = state.window_at(deadline.minus(Duration::from_millis(1)));
         Supply {
             of_current: part_of(at_peers + released.of_current, own_part).saturating_add_signed(here),
@@ -119,6 +122,7 @@ impl Deployments {
         let share = slices.released_at(current, now).max(1) as f64 / replicas;
 
         let recent = state.open.range(current.number().saturating_sub(slices.lifetime)..=current.number());
+        // The fraction of its share that each reachable peer has left. This replica's own share is the 1.0 added below.
         let unused = self.reachable(fleet, now).into_iter().map(|(peer, _)| {
             let rows = recent.iter().filter_map(|account| account.peers.get(&peer));
             let used = rows.map(|row| row.reserved.saturating_sub(row.refunded) as f64);

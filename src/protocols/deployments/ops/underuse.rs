@@ -40,6 +40,7 @@ impl Deployments {
             let number = state.window_at(now).number();
             // Skip token buckets. Unused quota carries over between their time slices, so the usage of one slice says
             // nothing about whether the limit is full.
+            // Responses refund no requests, so a limit on them cannot be underused.
             if unit == Unit::Requests || state.carry.is_some() {
                 continue;
             }

@@ -40,8 +40,10 @@ impl Deployments {
             let has_changed = is_resumed || fleet.has_changed_in(window, now);
             // A takeover finds all missing rights, except those of a pod that is silent and still counts.
             let is_taken_over = self.can_take_over(fleet, key, now) && !fleet.has_silent_holder(SKIPPED_WITHIN, now);
+            // `MAX_AMOUNT` is the placeholder quota of an unlimited deployment.
             let may_miss = has_rights && quota.amount() < Quota::MAX_AMOUNT && has_changed && !is_taken_over;
             let missing = if may_miss { self.missing(fleet, key, &mut fractions, now) } else { 0 };
+            // `pending` is a configured amount that is not in force in this window yet.
             let pending = if quota == state.key.quota { 0 } else { state.key.quota.amount() };
 
             for (kind, amount) in [(Kind::Missing, missing), (Kind::Pending, pending)] {
@@ -68,7 +70,9 @@ impl Deployments {
 
         let in_rows = account.map_or(0, |account| account.used(&state.ring));
         let owned = account.map_or(0, |account| account.owned(&state.ring));
+        // `known` sums what is accounted for: the fleet's usage, and the balances here and at reachable peers.
         let mut known = i128::from(in_rows) + i128::from(owned);
+        // A state file can have usage of an earlier fleet, which is in no row.
         if self.has_total(key, window) {
             known += i128::from(self.known_usage(fleet, key, window).used.saturating_sub(in_rows));
         }
@@ -83,6 +87,7 @@ impl Deployments {
         }
 
         let has_state = self.checkpoint.is_some();
+        // The fractions do not depend on the amount, so quotas that differ only in that share a cache entry.
         let steps = fractions.entry((quota.with_amount(1), idle)).or_insert_with_key(|(_, idle)| {
             let starts = (0..slices.release_steps).map(|step| slices.step_period(window, step).start());
             let started = starts.take_while(|start| *start <= now);
@@ -112,6 +117,8 @@ impl Deployments {
         };
         let silent = peer(&|id| !fleet.is_reachable(id, now)).or_else(|| Some(roster.unresolved().next()?.to_string()));
 
+        // A reachable peer that is not in `recount.peers` has sent no summary, as earlier releases do not. The history
+        // has all usage only of the windows from `coverage.since` on.
         if !fleet.attached && kind == Kind::Missing {
             Reason::UnknownUsage
         } else if roster.lost_pods() == LostPods::Keep {

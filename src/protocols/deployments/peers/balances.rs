@@ -36,6 +36,8 @@ impl PeerBalances {
         } else if reported.slice.number() == known.slice.number() {
             known.unspent = reported.unspent;
         } else if known.slice.end() <= now {
+            // A change in an earlier slice is a late refund. While the latest slice is running, the peer carries it
+            // over and reports it there, so it must not be added here too.
             known.refunded = known.refunded.saturating_add(change);
         }
 

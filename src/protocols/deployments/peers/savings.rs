@@ -53,6 +53,7 @@ impl SavingsTotals {
             return None;
         }
 
+        // An heir gets no savings while its wire version is unknown, so such a tick does not count as a send.
         if self.version_wait < MAX_VERSION_WAIT && !self.sent.keys().all(|(heir, _)| knows_version(*heir)) {
             self.version_wait += 1;
         } else {

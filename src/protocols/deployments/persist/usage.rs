@@ -17,6 +17,7 @@ impl Checkpoint {
 
     /// Stores the fleet's usage of a window or slice if it has changed, and returns whether that succeeded.
     pub(crate) fn store_usage(&mut self, key: &Key, window: Window, total: Total, now: Timestamp) -> bool {
+        // The records of ended windows are reused.
         while let Some(ended) = self.usage.records.first_entry().filter(|entry| entry.key().end <= now) {
             self.free.push(ended.remove().index);
         }

@@ -265,6 +265,7 @@ impl WaitQueues {
     /// Adds a request to a limit's queue, behind those that arrived before it.
     pub(crate) fn enqueue(&mut self, limit: LimitNo, request: AdmissionRequest, clock: Timestamp) -> Ticket {
         let wait = request.burst().map_or(request.wait, |burst| burst.wait);
+        // With no time left, the request would count as timed out from the moment at which it is queued.
         let left = wait.saturating_sub(request.waited).max(Duration::from_millis(1));
         let length = if left <= MAX_TRANSFER_WAIT {
             WaitLength::Brief
@@ -273,6 +274,7 @@ impl WaitQueues {
         } else {
             WaitLength::Ordinary
         };
+        // Date the ticket back, so that a request that has waited for something else gets its place by arrival.
         let ticket = Ticket { since: clock.minus(request.waited), number: self.next_ticket, length };
         self.next_ticket += 1;
 
@@ -325,6 +327,7 @@ impl WaitQueues {
         let mut given_up = Vec::new();
         let Some(queue) = self.queues.get_mut(&limit) else { return given_up };
 
+        // Another review is scheduled only if a request remains whose estimate is revised.
         queue.review = Timestamp::NEVER;
         for (index, (queued, fits)) in queue.queued.iter_mut().zip(fits).enumerate() {
             let has_failed_before = queued.failed_review;
@@ -333,6 +336,7 @@ impl WaitQueues {
                 given_up.push(index);
             } else if queued.request.is_revised() {
                 queue.review = now.plus(REVIEW_INTERVAL);
+                // `Queued` asks the request's caller for a new usage estimate.
                 self.decided.push_back((queued.ticket, Admission::Queued(queued.ticket)));
             }
         }

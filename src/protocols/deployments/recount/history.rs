@@ -105,6 +105,8 @@ impl History {
         if self.fetch.is_none() && self.rows.len() < MAX_ROWS {
             // Read a peer that covers more windows, that has other rows of departed replicas, or that is leaving.
             let knows_more = |(id, theirs): &(&ReplicaId, &Summary)| {
+                // `members` and `departed` are hashes, and `members` is 0 while they are not settled. `departed` can be
+                // compared only under the same members. `is_new` avoids reading the same rows again.
                 let differs = own.members != 0 && theirs.members == own.members && theirs.departed != own.departed;
                 let is_new = self.read.get(id).is_none_or(|read| read.departed != theirs.departed);
                 theirs.coverage < self.coverage
@@ -135,6 +137,7 @@ impl History {
         let mut later = later.map(|(row, spent)| (*row, *spent)).peekable();
 
         let mut pages = Vec::new();
+        // `rest` shows whether more rows follow in this reply, on its next request, or not at all.
         let mut rest = Rest::Sent;
         while rest == Rest::Sent {
             let rows: Vec<_> = later.by_ref().take(MAX_ENTRIES).collect();
@@ -159,6 +162,7 @@ impl History {
     ) -> Option<RecountMessage> {
         let RecountMessage::Page { number, rest, after, rows } = page else { return None };
         let fetch = self.fetch.as_mut()?;
+        // Ignore a page of another fetch, and one that does not continue where the last one ended.
         if fetch.peer != from || self.fetches != number || fetch.after != after {
             return None;
         }
@@ -171,6 +175,7 @@ impl History {
         // Recording ends the fetch if the history is full.
         let Fetch { summary, after, .. } = self.fetch?;
         if rest == Rest::Nothing {
+            // All the peer's rows are here now. Its summary from before the first page gives their coverage.
             self.coverage = self.coverage.min(summary.coverage);
             self.read.insert(from, summary);
             self.fetch = None;

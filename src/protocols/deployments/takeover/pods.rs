@@ -34,6 +34,7 @@ impl CountedPods {
         let mut peers = Vec::new();
         for (id, _, gone) in roster.everybody() {
             let is_reachable = fleet.is_reachable(id, now);
+            // A reachable pod counts even if it is leaving or was skipped, because it can still spend its rights.
             if is_reachable || (gone.is_none() && !roster.is_skipped(id)) {
                 peers.push(CountedPeer {
                     id,
@@ -60,6 +61,7 @@ impl CountedPods {
         row_of: impl Fn(&CountedPeer) -> Option<&'a PeerRow>,
     ) -> Holdings {
         let staying = self.peers.iter().filter(|peer| !peer.is_leaving).count() as u64;
+        // The limit is divided among this replica, the peers that stay and the addresses that have not replied.
         let equal_part = capacity / (1 + staying + self.addresses);
 
         let mut holdings = Holdings::default();
@@ -67,6 +69,7 @@ impl CountedPods {
 
         let mut unknown_pods = self.addresses;
         for peer in &self.peers {
+            // An unreachable peer's row is stale, and a joining peer may still take a share that its row does not show.
             match row_of(peer) {
                 Some(row) if peer.is_reachable && !peer.is_joining => holdings.add_balance(row.spendable),
                 row => {

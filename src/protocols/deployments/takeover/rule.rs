@@ -51,6 +51,7 @@ impl Window {
     pub(crate) fn gap(&self) -> i64 {
         let missing = self.missing();
         let gap = if missing > 0 { missing } else { -self.surplus() };
+        // Only a small positive gap is ignored. A surplus counts however small it is.
         if (0..i128::from(self.released / RESOLUTION)).contains(&gap) {
             return 0;
         }
@@ -68,6 +69,8 @@ impl Window {
     /// A bucket has at least what it would have if it had been empty before any unexpired slice.
     fn least(&self) -> i128 {
         let slices = self.usage.len();
+        // Going back from the newest slice, each step gives the refills of `count` slices minus their usage. A plain
+        // window is one slice, for which that is the released amount minus its usage.
         let mut used = 0;
         let mut least = 0;
         for (usage, count) in self.usage.iter().zip(1..) {
@@ -83,6 +86,8 @@ impl Window {
 
     /// A bucket has at most what it would have if it had been full at the start of any unexpired slice.
     fn surplus(&self) -> i128 {
+        // Going back from the newest slice, subtract each one's usage and add the refill that followed the slice
+        // before.
         let mut level = i128::from(self.released);
         let mut most = level;
         for usage in &self.usage {

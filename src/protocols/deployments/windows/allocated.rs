@@ -33,6 +33,7 @@ impl AllocatedPeriods {
 
     /// Records that this replica took its share of the period `slice`, which is a window or a part of one.
     pub(crate) fn record(&mut self, shape: Shape, enforced: bool, slice: Window, now: Timestamp) {
+        // Extend the span that ends where this period starts, so that consecutive windows need only one entry.
         if let Some(span) = self.0.iter_mut().find(|span| span.shape == shape && span.until == slice.start()) {
             span.enforced = enforced;
             span.until = slice.end();

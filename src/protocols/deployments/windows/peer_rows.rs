@@ -77,7 +77,7 @@ impl CvRDT for PeerRow {
     }
 
     fn merge(&mut self, other: Self) {
-        // A relayed copy of a row, or one part of a long row, lacks the marker.
+        // A relayed copy of a row, or one part of a long row, does not carry `is_settled`, and must not clear it.
         if other.version == self.version {
             self.is_settled |= other.is_settled;
         }

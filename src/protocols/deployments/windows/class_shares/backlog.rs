@@ -45,6 +45,8 @@ impl ClassShares {
     /// A mark lasts for a window, because a pool of workers has no queue while it gets quota.
     pub(super) fn detect_backlogs(&mut self, used: &[i64], now: Timestamp) {
         let demands = self.classes.iter().enumerate().map(|(index, class)| {
+            // `asked` is the demand in this window, and `term.asked` the peak of recent ones. A queued class's earlier
+            // peak can prolong its backlog, but cannot start one.
             let asked = self.asked(number(index), used);
             if !class.has_queue() {
                 asked.max(class.term.asked).saturating_mul(2)

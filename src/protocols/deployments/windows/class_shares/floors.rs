@@ -18,6 +18,7 @@ impl ClassShares {
     /// Sets the fraction of the limit that is guaranteed to each class of callers. `guarantees` is in millionths,
     /// indexed by class number.
     pub(crate) fn set_guarantees(&mut self, guarantees: &[u64]) {
+        // Guarantees apply to the running window, so a class that was added after it began needs entries too.
         if guarantees.iter().any(|guaranteed| *guaranteed > 0) && self.classes.len() < guarantees.len() {
             self.classes.resize(guarantees.len(), ClassState::default());
         }
@@ -87,6 +88,7 @@ impl ClassShares {
         let light = ClassNo::from_index(class.index());
         let own = self.floor(light, used);
         let others = self.floors(used).into_iter().fold(0, u64::saturating_add).saturating_sub(own);
+        // Heavy hitters get only the part of the floor that is not set aside for their class's other callers.
         let own = if class.is_heavy() { own.saturating_sub(self.reserved(light, used)) } else { own };
 
         let beside_others = if others > 0 { rights.saturating_sub(others) } else { left };
@@ -121,6 +123,7 @@ impl ClassShares {
             self.classes.iter().step_by(2).filter(|stake| stake.guaranteed > 0).collect();
 
         let mut rest = ONE_MILLION;
+        // Taking out one class leaves less for the others, which can push another below its guarantee. So repeat.
         while let Some(index) = guaranteed
             .iter()
             .position(|stake| (weight(stake) * rest).checked_div(weights).unwrap_or(0) < stake.guaranteed)

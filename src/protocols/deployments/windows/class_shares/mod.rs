@@ -4,6 +4,9 @@
 //! This module decides only which class may spend quota, never how much exists. An error here is unfair, but cannot
 //! exceed the limit. Each class's local usage is passed to every call as `used`, because requests change it without a
 //! lock.
+//!
+//! Each class has two entries: one at an even index for its ordinary (*light*) callers, and the next for its heavy
+//! hitters. In this module, `stake` names such an entry, and is unrelated to the stake in a recount.
 
 mod backlog;
 mod floors;
@@ -166,6 +169,7 @@ impl ClassShares {
     /// part of it. `terms` has each class's weight and demand, and `used` has each class's usage on this replica so
     /// far.
     pub(crate) fn begin(release_step: Window, amount: u64, share: u64, terms: &[ClassDemand], used: &[i64]) -> Self {
+        // `amount` is stored as at least 1, because fractions of the limit are computed by dividing by it.
         let classes = terms.iter().zip(used);
         let classes =
             classes.map(|(term, before)| ClassState { term: *term, before: *before, ..ClassState::default() });
@@ -278,6 +282,7 @@ impl ClassShares {
     /// share lends the difference to the others. All shares shrink when a class that had no demand starts sending
     /// requests.
     pub(crate) fn age(&mut self, used: &[i64], now: Timestamp) {
+        // Sum the weights of the classes that have demand. Both entries of a class have its weight, so count only one.
         let mut weights = 0;
         for index in (0..self.classes.len()).step_by(2) {
             let asks = |index: usize| self.classes[index].term.asked > 0 || self.asked(number(index), used) > 0;
@@ -289,8 +294,11 @@ impl ClassShares {
         let split = self.split_by_weight(weights);
 
         let length_ms = self.release_step.length().as_millis().max(1);
+        // The fraction of the period that has passed, in millionths.
         let passed = (now.since(self.release_step.start()).as_millis() * u128::from(ONE_MILLION) / length_ms) as u64;
         let total = (0..self.classes.len()).map(|index| self.used(number(index), used)).fold(0, u64::saturating_add);
+        // Late in a mostly unused period, idle classes lend everything, so that a request for nearly the whole limit
+        // fits.
         let lends_all = passed >= LENDS_ALL_FROM && total < self.amount.div_ceil(2);
         self.detect_backlogs(used, now);
 
@@ -301,8 +309,10 @@ impl ClassShares {
             let all = if number(index).is_heavy() { index - 1..=index } else { index..=index };
             let used_by_all: u128 = all.clone().map(|index| u128::from(self.used(number(index), used))).sum();
             let is_idle = lends_all && all.clone().all(|index| self.asked(number(index), used) == 0);
+            // For an idle class, the period counts as over, which lends its whole share.
             let passed = if is_idle { ONE_MILLION } else { passed };
             let asked = all.map(|index| self.classes[index].term.asked).sum();
+            // Beside another class's backlog, a demand for the whole amount gives this class its full share by weight.
             let holds_weight = self.holds_weight(number(index), used, now);
             let part = self.part_for(if holds_weight { self.amount } else { asked }, index, split);
 
@@ -312,8 +322,11 @@ impl ClassShares {
             // `in_time` is the fraction of the period by which an even pace would have reached the class's usage.
             let in_time = (used_by_all * u128::from(ONE_MILLION)).checked_div(whole).unwrap_or(0);
             let behind = u128::from(passed).saturating_sub(in_time).min(u128::from(ONE_MILLION)) as u64;
+            // Other classes may have spent what was lent, so it is never taken back.
             stake.lent = stake.lent.max(behind);
 
+            // Requests on the fast path are not recorded here, so only a rise in usage shows that the class is not
+            // idle.
             let used_here = used.get(index).copied().unwrap_or(0);
             if used_here > stake.seen {
                 stake.asked_at = now;
@@ -332,6 +345,8 @@ impl ClassShares {
     /// unless a backlog would take it: the peers no longer hold it for the class.
     fn release_received(&mut self, class: ClassNo, left: u64, used: &[i64], now: Timestamp) {
         let index = usize::from(class.0);
+        // `taken` is negative if peers sent more for the class than it has used here. A class with a guarantee keeps
+        // that quota, because guarantees are never lent.
         let received = -self.taken(class, used);
         if received <= 0 || self.classes[index].guaranteed > 0 {
             return;
@@ -346,6 +361,7 @@ impl ClassShares {
             0
         };
 
+        // This raises `taken`, so that less is set aside for the class.
         self.classes[index].forgiven -= released;
     }
 
@@ -367,8 +383,10 @@ impl ClassShares {
         let Some(stake) = self.classes.get(usize::from(class.0)) else { return 0 };
 
         let whole = i128::from(ONE_MILLION);
+        // The class's part of this replica's share, without what it has lent. Both fractions are in millionths.
         let left =
             i128::from(self.share) * i128::from(stake.part) * i128::from(ONE_MILLION - stake.lent) / whole / whole;
+        // A guarantee is never lent. It applies to the heavy hitters' entry, which covers the whole class.
         let is_floored = class.is_heavy() && stake.guaranteed > 0;
         let left = if is_floored { left.max(stake.guaranteed_of(self.share).into()) } else { left };
 
@@ -407,6 +425,7 @@ impl ClassShares {
             all => (u128::from(amount) * u128::from(weight(class)) / u128::from(all)) as u64,
         };
 
+        // A class can expect at least its guaranteed fraction, however low its weight.
         let stake = self.classes.get(usize::from(class.0));
         by_weight.max(stake.map_or(0, |stake| stake.guaranteed_of(amount as i64) as u64))
     }
@@ -415,6 +434,7 @@ impl ClassShares {
     /// class's heaviest callers (heavy hitters) come after its other callers.
     pub(crate) fn sort_key(&self, class: ClassNo, used: &[i64]) -> SortKey {
         let weight = self.classes.get(usize::from(class.0)).map_or(0, |stake| u64::from(stake.term.weight));
+        // In a bucket with a backlog, earlier slices count too. Otherwise each slice would begin with a tie.
         let earlier = |class: ClassNo| self.classes.get(usize::from(class.0)).map_or(0, |stake| stake.used_earlier);
         let all = [ClassNo::from_index(class.index()), class.heavy()];
         let all = all.map(|class| u128::from(self.used(class, used)) + u128::from(earlier(class)));
@@ -495,10 +515,13 @@ impl ClassShares {
     fn taken(&self, class: ClassNo, used: &[i64]) -> i64 {
         let Some(stake) = self.classes.get(usize::from(class.0)) else { return 0 };
         if self.is_common {
+            // All replicas spend from one balance, so the class's usage in the whole fleet counts.
             return (self.used(class, used).min(i64::MAX as u64) as i64).saturating_sub(stake.carried);
         }
 
         let used_in_step = used.get(usize::from(class.0)).map_or(0, |used| used - stake.before);
+        // `forgiven` is negative: received quota that was released to other classes no longer counts as received.
+        // `carried` is the unused guarantee from earlier periods, which the class may take in addition.
         used_in_step + stake.moved - stake.forgiven - stake.carried
     }
 
