@@ -1,4 +1,4 @@
-//! Reports of a caller's usage in a short window, which are only displayed (docs/decisions/0061).
+//! Reports of a caller's usage in a short window, for responses (docs/decisions/0061) and for takeovers.
 
 /// A snapshot of a caller's usage in one window. A new snapshot replaces the previous one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -169,7 +169,7 @@ fn decode_record(bytes: &[u8]) -> Option<(Record, &[u8])> {
 
     // Skip the length byte. The module's comment has the layout of the row.
     let (words, rest) = covered[1..].split_first_chunk::<32>()?;
-    let [low, high, limit, writer] = std::array::from_fn(|index| u64::from_le_bytes(words.as_chunks().0[index]));
+    let [high, low, limit, writer] = std::array::from_fn(|index| u64::from_le_bytes(words.as_chunks().0[index]));
     let (unit, mut rest) = rest.split_first()?;
     let start = take_number(&mut rest)?;
     let length = take_number(&mut rest)?;
@@ -178,7 +178,7 @@ fn decode_record(bytes: &[u8]) -> Option<(Record, &[u8])> {
 
     let end = Timestamp::from_unix_ms(start.wrapping_add(length));
     let start = Timestamp::from_unix_ms(start);
-    let key = AccountKey { caller: [low, high], period: Period { limit, unit: *unit, start, end } };
+    let key = AccountKey { caller: [high, low], period: Period { limit, unit: *unit, start, end } };
     // A row whose fields do not fill its length is invalid.
     rest.is_empty().then_some((Record { key, writer, charged, refunded }, after))
 }
