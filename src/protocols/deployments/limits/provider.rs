@@ -283,9 +283,15 @@ impl ProviderEstimates {
     /// Withdraws an estimate that is a minute old and leaves no room for two requests of this `amount`. Such requests might
     /// never be sent otherwise, so no response would correct it. Returns whether it did.
     pub(crate) fn withdraw_if_blocking(&mut self, quota: Quota, amount: u64, now: Timestamp) -> bool {
-        let Some(known) = self.for_quota(quota, now).filter(|known| known.can_be_withdrawn(now)) else {
+        let Some(faded) = self.for_quota(quota, now).filter(|known| known.can_be_withdrawn(now)) else {
             return false;
         };
+
+        // A peer that has had no response of its own does not let the estimate fade, so it still withholds its share.
+        let stored = self.0[&quota.unit()];
+        let is_bucket = matches!(quota.kind(), WindowKind::Bucket { .. });
+        let at_idle_peer = Estimate { has_headers: None, ..stored }.faded(is_bucket, now);
+        let known = if at_idle_peer.others > faded.others { at_idle_peer } else { faded };
 
         let largest = quota.largest_claim();
         // No estimate leaves more than `largest`, so two large requests are not required to fit beyond that.

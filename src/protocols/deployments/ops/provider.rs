@@ -136,6 +136,27 @@ impl Deployments {
         if known.can_be_withdrawn(last_moment) { usable.max(state.claimed(claim).min(amount)) } else { usable }
     }
 
+    /// Returns how much of a claim the running fixed window can cover, if the estimate for which pods withhold its quota
+    /// can be withdrawn before `deadline`. No row shows withheld quota.
+    pub(super) fn usable_after_withdrawal(
+        &self,
+        key: KeyNo,
+        claim: &Claim,
+        deadline: Timestamp,
+        now: Timestamp,
+    ) -> u64 {
+        let state = &self.limits.keys[key];
+        let window = state.window_at(now);
+        let last_moment = window.end().min(deadline).minus(Duration::from_millis(1));
+        let is_withdrawn = self.provider_limit(key, now).is_some_and(|known| known.can_be_withdrawn(last_moment));
+        if !is_withdrawn || state.key.quota.kind() != WindowKind::Fixed {
+            return 0;
+        }
+
+        let unused = state.slices.released_at(window, now).saturating_sub(state.used_in(window));
+        unused.min(state.claimed(claim))
+    }
+
     /// Returns the current estimate of the provider's own rate limit for a quota's unit, if one applies.
     pub(crate) fn provider_limit(&self, key: KeyNo, now: Timestamp) -> Option<Learned> {
         let state = &self.limits.keys[key];

@@ -101,10 +101,13 @@ impl Deployments {
         let refunds = self.burst_refunds(fleet, key, request, now);
         let here = state.balance(window.number()).saturating_add_unsigned(refunds);
 
+        let of_current = part_of(at_peers + released.of_current, own_part).saturating_add_signed(here);
+        let if_withdrawn = if is_first { self.usable_after_withdrawal(key, &request.claim, deadline, now) } else { 0 };
+
         // The deadline is exclusive, so a window that starts exactly then does not count.
         let last_window = state.window_at(deadline.minus(Duration::from_millis(1)));
         Supply {
-            of_current: part_of(at_peers + released.of_current, own_part).saturating_add_signed(here),
+            of_current: of_current.max(if_withdrawn),
             of_each: self.usable_by(key, state.slices.amount, state.window_after(now), &request.claim, deadline, now),
             whole_windows: released.whole_slices,
             of_last: self.usable_by(key, released.of_last, last_window, &request.claim, deadline, now),
