@@ -181,7 +181,8 @@ impl JsonElider {
         }
     }
 
-    /// Appends part of a string. A string that grows too long is replaced by an empty one.
+    /// Appends part of the string whose opening quote is at `start` in `kept`. A string that grows too long is removed
+    /// with that quote, and `end_of_plain` writes `""` in its place when it ends.
     fn string(&mut self, start: usize, chunk: &[u8]) {
         self.searches.part_of_string(chunk);
         // If even the opening quote is missing, the string has been removed.

@@ -303,7 +303,10 @@ where
         self.try_at(candidate, model, QuotaWait::Peers, is_not_paused).await.ok()
     }
 
-    /// Makes one try at a candidate. The error is the index of its obstacle.
+    /// Tries once to reserve at a candidate. A rejection is stored in `self.obstacles`, and the error is its index.
+    ///
+    /// `tolerates` says in which states an unavailable upstream is used anyway. A try that tolerates a cooldown is a
+    /// last resort.
     async fn try_at(
         &mut self,
         candidate: &'a C,
@@ -314,7 +317,8 @@ where
         let is_same = |obstacle: &Obstacle<'a, C>| {
             std::ptr::eq(obstacle.target.candidate, candidate) && obstacle.target.model.rank == model.rank
         };
-        // The new try replaces the candidate's earlier obstacle, but keeps the class that was chosen then.
+        // The new try replaces the candidate's earlier obstacle, but keeps its handle, which stands for the request's
+        // class. Choosing one again would count twice towards being a heavy hitter.
         let handle =
             self.obstacles.iter().position(is_same).and_then(|index| self.obstacles.remove(index).target.handle);
         let mut target = Target { candidate, model, handle };

@@ -192,6 +192,7 @@ impl Held {
             (Self::Request(charge), End::Read(receipt)) => receipt.apply(*charge),
             (Self::Request(charge), End::Outcome(outcome)) => settle(*charge, outcome),
             (Self::Request(mut charge), End::Refund) => charge.finish(Ending::Unsent),
+            // `held` is dropped here, which would refund it unless it is first marked as sent.
             (mut held, _) => held.start(),
         }
     }

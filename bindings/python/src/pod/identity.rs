@@ -64,6 +64,8 @@ impl Membership {
             (true, None) => {
                 let deployments = serde_json::to_string(&limits.deployments).unwrap_or_default();
                 let children_of = |parent: u32| format!("{fleet}\0parent {parent}\0{deployments}");
+                // This is the process's nth limiter with these limits. Among siblings, it shares only with their nth.
+                // The registration lets descendants find its pod.
                 let number = next_number(&children_of(parent));
                 let registration = Registration { limits: hash(&format!("{fleet}\0{deployments}")), number };
                 worker.registration = Some(registration);

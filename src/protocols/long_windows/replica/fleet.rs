@@ -118,6 +118,9 @@ impl LongWindowState {
             self.changed.clear();
         }
 
+        // A writer id names the owner of a row, and a new pod may reuse the id of one that is gone. In the special
+        // account `FLEET`, `charged` and `refunded` are not amounts, but flags that say how an id's pod ended.
+        //
         // A dead pod may have written more than its peers know, and those rows can return from a partition or a log.
         // Merged by maximum with a successor's rows, its refunds would cancel the successor's usage. So `charged` in
         // the fleet's account marks its writer id as never reusable.
