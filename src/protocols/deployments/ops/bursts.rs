@@ -166,8 +166,8 @@ impl Deployments {
             }
             _ => request.wait,
         };
-        let at_peers =
-            u128::from(self.net_transferred(fleet, key, silence, now)) * u128::from(unused) / u128::from(claim.max(1));
+        let at_peers = u128::from(self.net_transferred(fleet, key, request.class, silence, now)) * u128::from(unused)
+            / u128::from(claim.max(1));
 
         here.saturating_add(at_peers as u64)
     }

@@ -13,7 +13,7 @@ use crate::protocols::deployments::queue::{AdmissionRequest, WaitPolicy};
 use crate::protocols::deployments::tuning::{
     BURST_REFUND_RATIO, FIRST_REFUND_RATIO, MAX_BURST_AGE, MAX_TRANSFER_WAIT, MIN_TRANSFER_WAIT, SCARCE_REQUESTS,
 };
-use crate::quota::{Claim, KeyNo, LimitNo, Timestamp, Unit, WindowLength};
+use crate::quota::{Claim, ClassNo, KeyNo, LimitNo, Timestamp, Unit, WindowLength};
 
 impl Deployments {
     /// Returns whether a request will probably fit before its wait ends.
@@ -97,7 +97,7 @@ impl Deployments {
 
         // Refunds go to the window that was charged, so a wait beyond its end counts on new quota instead.
         let coming = if now.plus(wait) <= window.end() {
-            self.expected_refunds(fleet, key, request.wait, ahead, known, now)
+            self.expected_refunds(fleet, key, request, ahead, known, now)
         } else {
             self.allocated_within(fleet, key, &request.claim, wait, now)
         };
@@ -194,7 +194,14 @@ impl Deployments {
     /// Returns the quota transferred to peers in the current window, minus the quota received. Requests in flight there
     /// will refund part of it, which this replica can then fetch back. Returns 0 if no more refunds are expected, because
     /// peers have settled their reservations or have been idle for longer than `wait`.
-    pub(crate) fn net_transferred(&self, fleet: &Fleet, key: KeyNo, wait: Duration, now: Timestamp) -> u64 {
+    pub(crate) fn net_transferred(
+        &self,
+        fleet: &Fleet,
+        key: KeyNo,
+        class: ClassNo,
+        wait: Duration,
+        now: Timestamp,
+    ) -> u64 {
         let state = &self.limits.keys[key];
         let Some(account) = state.open.get(&state.window_at(now).number()) else { return 0 };
 
@@ -209,23 +216,28 @@ impl Deployments {
         let row_delay = fleet.time.interval.saturating_mul(self.cursors.rounds.max(SENDS.into()));
         let are_rows_current = idle_for > row_delay + fleet.slowest_link(now);
         if are_rows_current && !account.peers.values().any(|row| row.may_refund()) {
-            return 0;
+            // A peer that holds enough for a request may be about to reserve it, for example after the boundary guard.
+            let unspent = self.reachable_rights(fleet, key, account.window, Some(class), &self.reachable(fleet, now));
+            if unspent < state.typical.max(1) {
+                return 0;
+            }
         }
 
         account.given().saturating_sub(account.received())
     }
 
-    /// Estimates the refunds that requests of the current window will make within `wait`. The `requests` unit is never
-    /// refunded.
+    /// Estimates the refunds that requests of the current window will make within a request's `wait`. The
+    /// `requests` unit is never refunded.
     fn expected_refunds(
         &self,
         fleet: &Fleet,
         key: KeyNo,
-        wait: Duration,
+        request: &AdmissionRequest,
         ahead: u64,
         known: Option<u64>,
         now: Timestamp,
     ) -> u64 {
+        let wait = request.wait;
         let state = &self.limits.keys[key];
         if state.key.quota.unit() == Unit::Requests {
             return 0;
@@ -252,7 +264,7 @@ impl Deployments {
         // `begun` is the window's first request, because a burst can begin late in it.
         let begun = state.used_from.max(current.start());
         if reserved == 0 && now.since(begun) <= wait {
-            let net_transferred = self.net_transferred(fleet, key, wait, now);
+            let net_transferred = self.net_transferred(fleet, key, request.class, wait, now);
             // Estimate from the refunds so far how much was reserved by requests that have already ended.
             let ended = u128::from(usage.refunded) * FIRST_REFUND_RATIO.1 / FIRST_REFUND_RATIO.0;
             let back = |amount: u128| amount * BURST_REFUND_RATIO.0 / BURST_REFUND_RATIO.1;

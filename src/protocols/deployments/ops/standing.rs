@@ -309,7 +309,7 @@ impl Deployments {
         let key = self.limits.in_force(limit, now).find(is_named)?;
         Some(Prospects {
             bucket_usage: self.limits.keys[key].carry.as_ref().map(|_| self.class_quota_status(fleet, key, class, now)),
-            lent: self.net_transferred(fleet, key, response_time, now),
+            lent: self.net_transferred(fleet, key, class, response_time, now),
             per_slice: (quota.slices().amount as f64 * self.own_part(fleet, key, now)).ceil() as u64,
             queued: self.queues.expected_usage(limit, class),
             queued_without_estimate: self.queues.claims_without_estimate(limit, class),
