@@ -214,7 +214,7 @@ where
     /// Uses a candidate that was passed over as hung, now that no fallback has admitted the request.
     #[cfg(feature = "server")]
     pub(crate) async fn try_hung(&mut self) -> Option<Granted<'a, C>> {
-        // A candidate that was passed over still has its cooldown as its obstacle.
+        // A candidate that was skipped still has its cooldown as its obstacle.
         let cooling = self.obstacles.iter().find(|obstacle| matches!(obstacle.rejection, Rejection::Cooldown))?;
         let model = cooling.target.model;
         if !self.defers_hung {

@@ -240,7 +240,7 @@ impl Prompts {
                 Kind::Images => self.images.usual_tokens(ImageTokens::default()),
                 _ => sizes.of[kind as usize],
             };
-            // Cached content is told apart only if it is discounted. Otherwise all of it counts as new.
+            // Without a discount for cached content, all content counts as new.
             let share = f64::from(self.new[kind as usize]) / size as f64;
             let new = if is_discounted { all.min((all as f64 * share) as u64) } else { all };
 

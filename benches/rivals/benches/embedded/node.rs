@@ -15,7 +15,7 @@ use crate::workload::{NODES, Workload};
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Contender {
     Rateguard,
-    /// Each node may serve a whole second's limit back to back. The default is a twentieth of that.
+    /// Each node may serve a whole second's limit back to back. The default is 5% of that.
     RateguardWithBurst,
     TryAcquire,
     Acquire,

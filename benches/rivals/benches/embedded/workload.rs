@@ -28,7 +28,7 @@ enum Spread {
     ByKey,
 }
 
-/// What happens to one node when the counting starts.
+/// The fault of one node, which begins when the counting starts.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fault {
     None,

@@ -323,7 +323,7 @@ impl Book {
     fn granted(&self, granted: Granted<'_, Candidate<'_>>, request: &Request, worker: u64) -> Reply {
         let deployment = granted.candidate.id.to_owned();
         if Arc::ptr_eq(&granted.candidate.deployment, &self.unlimited) {
-            // Id 0 tells the worker that the deployment has no limit, so there is nothing to settle.
+            // Id 0 means that the deployment has no limit, so the worker has nothing to settle.
             return Reply::Granted { id: 0, deployment, until: f64::MAX, slot: None };
         }
 
