@@ -245,3 +245,35 @@ fn class_that_returns_late_in_a_busy_window_finds_the_rest_of_its_share() {
     let found = take(&load, 0, "b", 100);
     assert!(found >= 2_000, "{found}");
 }
+
+/// Returns three pods, at the start of a window, that have had demand for the whole limit from class `a` and none from `b`.
+fn with_demand_of_one_class() -> Load {
+    let mut load = Load::on(fleet(&[("a", 1), ("b", 1)], 90_000), 3);
+    for pod in 0..3 {
+        take(&load, pod, "a", 1_000);
+    }
+    load.run(1, &[]);
+    load
+}
+
+#[test]
+fn first_request_of_a_class_is_not_rejected_for_quota_that_another_class_only_expects_to_use() {
+    let load = with_demand_of_one_class();
+
+    let taken = take(&load, 0, "b", 1_000);
+
+    assert_eq!(taken, 15_000, "half of the pod's 30,000 belongs to `b`, and the other half stays set aside for `a`");
+}
+
+#[test]
+fn first_request_of_a_class_gets_its_share_from_peers() {
+    let mut load = with_demand_of_one_class();
+    let b = load.fleet.pods[0].handle.class("b").expect("configured");
+    let wakes = Arc::new(WakeCount::default());
+
+    let mut large = b.acquire(Claim::tokens(40_000));
+    assert!(poll(&mut large, &wakes).is_pending());
+    load.fleet.settle();
+
+    assert!(matches!(poll(&mut large, &wakes), Poll::Ready(Ok(_))));
+}

@@ -66,6 +66,14 @@ impl KeyState {
         shared.demand.record(&asked, release_step);
     }
 
+    /// Makes a class's weight count in window `number`, because it has a request.
+    pub(crate) fn activate_class(&mut self, class: ClassNo, number: u64, now: Timestamp) {
+        let used = self.used_by_class(number);
+        if let Some(class_shares) = self.class_shares_mut(number) {
+            class_shares.activate(class, &used, now);
+        }
+    }
+
     /// Continues the backlogs of the previous window in window `number`.
     fn continue_backlogs(&mut self, number: u64, now: Timestamp) {
         let before = number.saturating_sub(1);
@@ -136,6 +144,8 @@ impl Deployments {
         }
 
         self.init_class_shares(fleet, key, number);
+        self.limits.keys[key].activate_class(class, number, now);
+
         let state = &self.limits.keys[key];
         // Cover any class's negative balance first, so that the quota for that is not handed out.
         state.ring.pay_debts(number);

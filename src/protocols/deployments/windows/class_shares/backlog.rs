@@ -68,7 +68,7 @@ impl ClassShares {
     /// Returns whether an entry holds its class's whole share by weight. A backlog takes all that is not held back, and
     /// demand is too low a measure of what requests reserve.
     pub(super) fn holds_weight(&self, class: ClassNo, used: &[i64], now: Timestamp) -> bool {
-        let asks = |class: ClassNo| self.classes[usize::from(class.0)].term.asked > 0 || self.asked(class, used) > 0;
+        let asks = |class: ClassNo| self.has_demand(class, used);
         // If the class has heavy hitters, only their entry grows. They would otherwise get none of the share.
         let is_holder = if class.is_heavy() {
             asks(class) || asks(ClassNo::from_index(class.index()))

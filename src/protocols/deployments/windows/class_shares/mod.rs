@@ -239,6 +239,17 @@ impl ClassShares {
         }
     }
 
+    /// Makes a class's weight count from its first request on. Until then, the other classes hold back its part too.
+    pub(crate) fn activate(&mut self, class: ClassNo, used: &[i64], now: Timestamp) {
+        let light = usize::from(ClassNo::from_index(class.index()).0);
+        if let Some(stake) = self.classes.get_mut(light)
+            && !stake.is_active
+        {
+            stake.is_active = true;
+            self.age(used, now);
+        }
+    }
+
     /// Applies a peer's report, which replaces its previous one. An outdated report is ignored.
     pub(crate) fn receive(&mut self, peer: ReplicaIndex, report: PeerReport) {
         let known = self.reports.entry(peer).or_default();
@@ -270,9 +281,14 @@ impl ClassShares {
         }
     }
 
-    /// Returns what a class can take on a peer according to its latest report, or `None` if it has not reported on that
-    /// class.
-    pub(crate) fn can_take_at(&self, peer: ReplicaIndex, class: ClassNo) -> Option<u64> {
+    /// Returns what a class can take on a peer according to its latest report, or `None` if that is unknown.
+    pub(crate) fn can_take_at(&self, peer: ReplicaIndex, class: ClassNo, used: &[i64]) -> Option<u64> {
+        // A peer that knows of no demand from the class reports an amount that leaves out the class's weight.
+        let entries = [ClassNo::from_index(class.index()), class.heavy()];
+        if !entries.into_iter().any(|entry| self.has_demand(entry, used)) {
+            return None;
+        }
+
         let uses = &self.reports.get(&peer)?.uses;
         // Heavy hitters without demand are not reported, so fall back to the other callers of their class.
         uses.get(&class).or_else(|| uses.get(&ClassNo::from_index(class.index()))).map(|usage| usage.can)
@@ -285,7 +301,7 @@ impl ClassShares {
         // Sum the weights of the classes that have demand. Both entries of a class have its weight, so count only one.
         let mut weights = 0;
         for index in (0..self.classes.len()).step_by(2) {
-            let asks = |index: usize| self.classes[index].term.asked > 0 || self.asked(number(index), used) > 0;
+            let asks = |index: usize| self.has_demand(number(index), used);
             if self.classes[index].is_active || asks(index) || asks(index + 1) {
                 self.classes[index].is_active = true;
                 weights += u64::from(self.classes[index].term.weight);
@@ -456,6 +472,12 @@ impl ClassShares {
     pub(crate) fn asked(&self, class: ClassNo, used: &[i64]) -> u64 {
         let here = self.own_use(class, 0, used, Timestamp::ZERO).asked;
         here.saturating_add(self.classes.get(usize::from(class.0)).map_or(0, |stake| stake.asked_of_peers))
+    }
+
+    /// Returns whether the fleet has had demand for an entry, in this window or a recent one.
+    fn has_demand(&self, class: ClassNo, used: &[i64]) -> bool {
+        let had_demand = self.classes.get(usize::from(class.0)).is_some_and(|stake| stake.term.asked > 0);
+        had_demand || self.asked(class, used) > 0
     }
 
     /// Returns the known fleet-wide usage of a class.
