@@ -9,11 +9,15 @@ from __future__ import annotations
 import hashlib
 import io
 import json
+import platform
 import subprocess
 import sys
 import tarfile
 import tempfile
 from pathlib import Path
+
+# The binary and the packages are those of this machine. Images use Go's names for architectures.
+ARCHITECTURE = {"x86_64": "amd64", "aarch64": "arm64"}.get(platform.machine(), platform.machine())
 
 PACKAGES = "libc6,libgcc-s1,ca-certificates,base-files"
 
@@ -62,7 +66,7 @@ def settings(layers: list[bytes]) -> bytes:
         "Env": ["PATH=/usr/bin:/bin"],
     }
     files = {"type": "layers", "diff_ids": [f"sha256:{digest(layer)}" for layer in layers]}
-    return json.dumps({"architecture": "amd64", "os": "linux", "config": runs, "rootfs": files}).encode()
+    return json.dumps({"architecture": ARCHITECTURE, "os": "linux", "config": runs, "rootfs": files}).encode()
 
 
 def write(binary: Path, licences: Path, version: str, out: Path) -> None:
