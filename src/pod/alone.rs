@@ -12,6 +12,7 @@ use crate::{Limiter, Preset};
 /// How often old windows are closed.
 const CLOSE_EVERY: Duration = Duration::from_secs(1);
 
+const NO_SEEDS: &str = "this pod has no seeds, so its limits are not shared with other pods";
 const SET_SEEDS: &str = "To share them, set QUOTUM_SEEDS to the pods' addresses, or to a DNS name that lists them";
 const USE_A_PROXY: &str =
     "Instances of Cloud Run and Lambda cannot reach each other, so send their requests through a quotum proxy";
@@ -30,13 +31,18 @@ const REPLICATING: [(&str, &str); 7] = [
 
 /// Logs that this pod's limits are not shared. It is a warning on platforms that usually run several replicas.
 pub fn log_unshared() {
-    const PROBLEM: &str = "this pod has no seeds, so its limits are not shared with other pods";
-    match REPLICATING.iter().find(|(variable, _)| environment(variable).is_some()) {
-        Some((_, advice)) => {
-            tracing::warn!(event = "no_seeds", "{PROBLEM}, and each replica admits them in full. {advice}")
-        }
-        None => tracing::info!(event = "no_seeds", "{PROBLEM}. {SET_SEEDS}"),
+    if !warn_if_replicated() {
+        tracing::info!(event = "no_seeds", "{NO_SEEDS}. {SET_SEEDS}");
     }
+}
+
+/// Warns that this pod's limits are not shared, if its platform usually runs several replicas. Returns whether it did.
+pub fn warn_if_replicated() -> bool {
+    let Some((_, advice)) = REPLICATING.iter().find(|(variable, _)| environment(variable).is_some()) else {
+        return false;
+    };
+    tracing::warn!(event = "no_seeds", "{NO_SEEDS}, and each replica admits them in full. {advice}");
+    true
 }
 
 /// Returns the problem of a pod without seeds and state, if its settings ask it not to spend a window twice.

@@ -206,7 +206,12 @@ impl Shared {
         if self.settings.is_alone() {
             alone::apply_first_window(&book.limiter(), self.settings.config.first_window);
             if !history.was_guest {
-                alone::log_unshared();
+                // `Limiter.join` logs which processes on this machine share its limits.
+                if self.direct.is_some() {
+                    alone::warn_if_replicated();
+                } else {
+                    alone::log_unshared();
+                }
                 // A scratch directory ends with the last worker.
                 let has_state = self.settings.state_dir.is_some();
                 alone::log_ignored_wait(&book.limiter(), self.settings.config.first_window, has_state);
