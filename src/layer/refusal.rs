@@ -8,6 +8,7 @@ mod formats;
 use std::time::Duration;
 
 use super::response::settlement::Outcome;
+use crate::quota::WindowKind;
 use crate::{Claim, Denied, Quota, SlotDenied, SlotReason, Standing, Timestamp, Unit};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
@@ -62,7 +63,6 @@ impl Refusal {
         self.headers.get(REFUSED_BY).is_some_and(|by| by == "quotum")
     }
 
-    #[cfg(feature = "server")]
     pub(crate) fn append(&mut self, sentence: &str) {
         self.message.extend([" ", sentence]);
     }
@@ -225,7 +225,7 @@ pub fn denied_caller(
 ) -> Refusal {
     let mut refusal = rate_limit_error(&denied.denied, model, Scope::Caller, &denied.template, claim);
     if let Some(explanation) = explanation {
-        refusal.message.extend([" ", *explanation]);
+        refusal.append(explanation);
     }
 
     // Unreachable quota does not count as remaining.
@@ -365,7 +365,18 @@ fn describe_quota(quota: &Quota, at_once: u64) -> String {
         let window = quota.kind().zone().map_or_else(|| quota.window().readable(), |_| quota.kind().name().into());
         return format!("{} per {window}", quota.unit());
     }
+    if matches!(quota.kind(), WindowKind::Bucket { .. }) {
+        return format!("{} ({} {}, at most {at_once} at once)", quota.unit(), quota.amount(), describe_period(quota));
+    }
     format!("{} ({}, of which at most {at_once} at once)", quota.unit(), quota.readable())
+}
+
+/// Returns the period in which a bucket refills its amount, such as `a minute`.
+fn describe_period(quota: &Quota) -> String {
+    match quota.window().duration().as_millis() {
+        60_000 => "a minute".to_owned(),
+        _ => format!("per {}", quota.window().readable()),
+    }
 }
 
 /// Returns the 429 for a request that is not sent because the upstream requested a backoff.

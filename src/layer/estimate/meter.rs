@@ -384,7 +384,7 @@ impl Meter {
     /// only for an upper bound, for a request that takes much of a limit, or if the provider never refunds.
     pub fn tokenizer_for(&self, call: &Call) -> Tokenizer {
         let prompt = Prompt::text(call.prompt).sizes().expected(&self.history.densities());
-        let is_refunded = self.counting.on_arrival(0, 0).is_none();
+        let is_refunded = !self.counting.keeps_unused_output();
         let is_learned = self.always_estimates(call) && self.history.established().is_some();
 
         if is_learned && is_refunded && self.is_small(&Claim::prompt_and_output(prompt, 0)) {

@@ -49,6 +49,11 @@ impl Counting {
         }
     }
 
+    /// Returns whether the provider counts all of `max_tokens`, however short the response is.
+    pub(in crate::layer) const fn keeps_unused_output(self) -> bool {
+        matches!(self.counted, Counted::Asked | Counted::Larger)
+    }
+
     /// Returns the tokens that the provider reserves while the request is in flight.
     pub(in crate::layer) fn held(self, prompt: u64, cap: u64) -> u64 {
         if self.counted == Counted::Held { prompt.saturating_add(cap) } else { 0 }

@@ -1,6 +1,7 @@
 //! The HTTP response for a request that no deployment admits.
 
 use super::{Candidate, Rejection, Selector, retry};
+use crate::Unit;
 use crate::layer::price::blocked::Owner;
 use crate::layer::refusal::{self, Family, Refusal};
 use crate::layer::response::settlement::Outcome;
@@ -32,7 +33,11 @@ where
                 return Some(refusal);
             }
             Rejection::Denied(_, claim, denied) => {
-                refusal::denied_in_flight(&denied, model, id, claim, deployment.meter.refundable())
+                let mut refusal = refusal::denied_in_flight(&denied, model, id, claim, deployment.meter.refundable());
+                if denied.by().unit() == Unit::Tokens && deployment.meter.counts().keeps_unused_output() {
+                    refusal.append("All of max_tokens counts against this limit, even if the response is shorter.");
+                }
+                refusal
             }
             Rejection::Budget(blocked) => {
                 match blocked.owner() {
