@@ -104,6 +104,7 @@ pub struct Telemetry {
     fallback: Mutex<Option<bool>>,
     sites: Mutex<Vec<Site>>,
     failing: FailingUpstreams,
+    rejecting: FailingUpstreams,
     pub(crate) unmetered: Notices,
     #[cfg_attr(not(feature = "pod"), allow(dead_code, reason = "only a pod serves its status"))]
     pub(crate) failing_lookups: std::sync::Arc<Notices>,
@@ -165,6 +166,7 @@ impl Default for Telemetry {
             fallback: Mutex::default(),
             sites: Mutex::default(),
             failing: FailingUpstreams::default(),
+            rejecting: FailingUpstreams::default(),
             unmetered: Notices::default(),
             failing_lookups: Default::default(),
             held_by_bounds: Notices::default(),
@@ -260,6 +262,11 @@ impl Telemetry {
     /// Returns the upstreams that are currently failing.
     pub fn failing(&self) -> &FailingUpstreams {
         &self.failing
+    }
+
+    /// Returns the upstreams that have rejected all their recent requests as invalid.
+    pub fn rejecting(&self) -> &FailingUpstreams {
+        &self.rejecting
     }
 
     /// Sets the state of each limit's caller classes, by limit id.

@@ -101,7 +101,7 @@ fn describe(subject: &Subject, amounts: &Amounts) -> Blocked {
     let unit = subject.unit.name().replace('_', " ");
     let (cause, resolve) = match subject.cause {
         Cause::LostPod => (
-            format!("no pod hears {}", amounts.lost_pods),
+            format!("no pod can reach {}", amounts.lost_pods),
             "a pod that is only cut off can spend the same quota. If it is still serving, allow UDP between the pods",
         ),
         Cause::Restart => (

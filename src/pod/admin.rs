@@ -217,6 +217,7 @@ pub fn status(pod: &dyn AdminPod) -> PodStatus {
     shown.issuers = pod.telemetry().issuers().list();
     shown.usage_log = limiter.usage_log();
     shown.upstreams = pod.telemetry().failing().list();
+    shown.rejecting_upstreams = pod.telemetry().rejecting().list();
     shown.failing_lookups =
         pod.telemetry().failing_lookups.list(|[host, why], _| telemetry::FailingLookup { host, why });
     shown.unmetered = pod.telemetry().unmetered.list(|[deployment, path], responses| UnmeteredOperation {

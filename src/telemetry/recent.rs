@@ -27,6 +27,8 @@ pub struct RecentTraffic {
     pub requests: u64,
     /// Requests that ended with 429.
     pub rejected: u64,
+    /// Requests that ended with another 4xx, such as 401 or 404.
+    pub invalid: u64,
     /// Requests that ended with 5xx, including those that were not sent because the upstream is down.
     pub failed: u64,
     /// Attempts that failed at the upstream, even if another deployment then served the request.
@@ -43,6 +45,7 @@ pub(super) struct Minute {
     number: u64,
     pub(super) requests: u64,
     pub(super) rejected: u64,
+    pub(super) invalid: u64,
     pub(super) failed: u64,
     pub(super) upstream_errors: u64,
     durations: [u64; BUCKETS.len()],
@@ -96,6 +99,7 @@ impl Recent {
             seconds: age - first * 60 + 1,
             requests: sum(&|minute| minute.requests),
             rejected: sum(&|minute| minute.rejected),
+            invalid: sum(&|minute| minute.invalid),
             failed: sum(&|minute| minute.failed),
             upstream_errors: sum(&|minute| minute.upstream_errors),
             p50_seconds: percentile(50),

@@ -281,6 +281,7 @@ impl Series {
         self.update_recent(|minute| {
             minute.requests += 1;
             minute.rejected += u64::from(status == 429);
+            minute.invalid += u64::from((400..500).contains(&status) && status != 429);
             minute.failed += u64::from(status >= 500);
         });
 

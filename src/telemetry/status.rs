@@ -118,6 +118,9 @@ pub struct PodStatus {
     pub gossip: Option<Gossip>,
     /// Upstreams whose most recent requests failed, with the cause.
     pub upstreams: Vec<FailingUpstream>,
+    /// Upstreams that have rejected all their recent requests as invalid, for example with 404.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub rejecting_upstreams: Vec<FailingUpstream>,
     /// The operations of limited deployments that had responses without usage in the last hour.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unmetered: Vec<super::notices::UnmeteredOperation>,
@@ -467,6 +470,7 @@ impl From<&Status> for PodStatus {
             discovery_fallback: None,
             gossip: None,
             upstreams: Vec::new(),
+            rejecting_upstreams: Vec::new(),
             unmetered: Vec::new(),
             failing_lookups: Vec::new(),
             held_by_bounds: Vec::new(),

@@ -28,6 +28,25 @@ pub struct FailingUpstream {
     pub last_unix_ms: u64,
 }
 
+impl FailingUpstream {
+    /// Describes an upstream that has rejected its most recent requests as invalid.
+    pub(crate) fn describe_rejections(&self) -> String {
+        let Self { deployment, in_a_row, status, .. } = self;
+        let status = status.unwrap_or_default();
+        format!("{deployment} has rejected the last {in_a_row} requests, most recently with status {status}")
+    }
+
+    /// Returns what to check if an upstream rejects every request as invalid.
+    pub(crate) const fn rejection_advice(&self) -> &'static str {
+        match self.status {
+            Some(404 | 405) => {
+                "Check that `upstream` ends in the API's base path, such as /v1, and that the provider has this model."
+            }
+            _ => "The clients get the upstream's error, which says whether their requests or the deployment are wrong.",
+        }
+    }
+}
+
 impl fmt::Display for FailingUpstream {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { deployment, outcome, in_a_row, .. } = self;

@@ -83,7 +83,7 @@ fn a_killed_pod_is_forgotten_by_its_name() {
     let pod = &fleet.pods[0];
     let shown = pod.printed_status();
     assert!(shown.contains("\n  To fix: if the pod is running, allow UDP between the pods.\n"), "{shown}");
-    assert!(shown.contains("\nm: limit m-"), "the model should head its limit: {shown}");
+    assert!(shown.contains("\nm\n"), "the model should head its limit: {shown}");
     let forget = |name| combined_output(&mut fleet.folder.quotum(&["forget", name, "--admin", pod.addr("admin")])).0;
     assert_eq!(forget("pod-1"), 1);
     until("pod-2 is forgotten", || forget("pod-2") == 0);

@@ -54,7 +54,7 @@ fn running_queued_and_rejected_requests_are_reported() {
     }
     let shown = pod.printed_status();
     for text in [
-        "gpu \"1\"; 1 requests rejected by this pod\n  1 of 1 requests in flight, 1 queued\n\n",
+        "hasty, patient: 1 request rejected by this pod\n  1 of 1 requests in flight, 1 queued\n\n",
         "requests in flight per key (up to 2 each)\n  2 in flight in total; 1 rejected by this pod",
     ] {
         assert!(shown.contains(text), "{shown}");

@@ -181,6 +181,9 @@ pub struct Blocked {
 
 const UNAVAILABLE: &str = ", so its share of each limit is unavailable";
 
+/// The advice for a silent pod whose share the other pods use, in case it is only cut off.
+const IF_SERVING: &str = "if the pod still serves, the fleet can exceed its limits, so check UDP between the pods";
+
 impl Blocked {
     /// The start of the reason in [`Blocked::no_usage_share`].
     pub(crate) const NO_USAGE_SHARE: &str = "this pod has no share of budgets";
@@ -264,8 +267,7 @@ impl Blocked {
         self.why = format!("{}, so the other pods have reclaimed its share", self.why.trim_end_matches(UNAVAILABLE));
         if lost_pods == LostPods::Failover {
             self.resolve = format!(
-                "if the pod is still serving, allow UDP between the pods, because it exceeds the rate limits by what it \
-                 admits. It keeps its share of budgets, long windows and slots. If you are sure that it is dead, run: \
+                "{IF_SERVING}. If it is dead, its share of budgets, long windows and slots stays unused until you run: \
                  quotum forget {}",
                 self.who
             );
@@ -273,8 +275,7 @@ impl Blocked {
         }
 
         self.resolve = format!(
-            "if the pod is still serving, allow UDP between the pods, because it exceeds the limits by what it admits. \
-             If it is dead, no action is needed: its share of rate limits is used in new windows, and its share of \
+            "{IF_SERVING}. If it is dead, no action is needed: its share of rate limits is used in new windows, and its share of \
              budgets, long windows and slots follows in {} s",
             dead_in.as_secs()
         );
@@ -284,9 +285,8 @@ impl Blocked {
     pub(crate) fn add_takeover(&mut self) {
         self.why = format!("{}, so the other pods have reclaimed its share", self.why.trim_end_matches(UNAVAILABLE));
         self.resolve = format!(
-            "if the pod is still serving, allow UDP between the pods, because it exceeds the limits by what it admits. \
-             If it is dead, only its share of budgets and of callers' long windows stays unused until that is \
-             confirmed. If you are sure that it is dead, run: quotum forget {}",
+            "{IF_SERVING}. If it is dead, its share of budgets and of callers' long windows stays unused until you run: \
+             quotum forget {}",
             self.who
         );
     }

@@ -22,10 +22,24 @@ const MILLION: u64 = 1_000_000;
 
 /// Formats a status as text.
 pub(super) fn show(status: &PodStatus) -> String {
+    let status = escaped(status);
     let mut lines = String::new();
     // Writing to a string cannot fail.
-    let _ = write_status(&escaped(status), &mut lines);
+    let _ = write_status(&status, &mut lines);
+
+    // Problems name a limit by its id. A generated id means nothing to an operator, so its title replaces it.
+    for limit in status.limits.iter().filter(|limit| is_generated(&limit.limit_id)) {
+        let title = title(limit, &status.limits);
+        if !title.contains(&limit.limit_id) {
+            lines = lines.replace(&limit.limit_id, &title);
+        }
+    }
     lines.trim_end().to_owned()
+}
+
+/// Returns whether an id ends in the hash that a deployment without an `id` gets.
+fn is_generated(id: &str) -> bool {
+    id.rsplit_once('-').is_some_and(|(_, hash)| hash.len() == 16 && hash.bytes().all(|byte| byte.is_ascii_hexdigit()))
 }
 
 /// Returns the status with all of its text escaped, because callers, peers and upstreams supply much of it.
@@ -93,7 +107,7 @@ fn write_status(status: &PodStatus, lines: &mut String) -> Result {
     let only = this_pod_only(status);
     let all_reachable = status.peers.iter().all(|peer| peer.reachable || peer.gone_from_unix_ms.is_some());
     for limit in &status.limits {
-        show_limit(limit, all_reachable, &only, lines)?;
+        show_limit(limit, &title(limit, &status.limits), all_reachable, &only, lines)?;
         for other in &limit.mismatches {
             let peer = status.peers.iter().find(|peer| peer.replica == other.peer);
             let name = peer.map_or(&other.peer, |peer| &peer.node);
@@ -342,6 +356,10 @@ fn write_traffic_problems(status: &PodStatus, lines: &mut String) -> Result {
     for upstream in &status.upstreams {
         writeln!(lines, "upstream of {upstream}{}", this_pod_only(status))?;
     }
+    for upstream in &status.rejecting_upstreams {
+        writeln!(lines, "upstream of {}{}.", upstream.describe_rejections(), this_pod_only(status))?;
+        writeln!(lines, "  {}", upstream.rejection_advice())?;
+    }
 
     for lookup in &status.failing_lookups {
         writeln!(lines, "DNS lookups of {} are failing{}: {}.", lookup.host, this_pod_only(status), lookup.why)?;
@@ -433,14 +451,18 @@ fn one_case_per_line(advice: &str) -> String {
     Vec::from_iter(cases).join("\n    If ")
 }
 
-/// Returns a limit's models, followed by its id if that differs.
-fn title(limit: &Limit) -> String {
-    match (&limit.models[..], &limit.limit_id) {
-        ([], id) => id.clone(),
-        ([model], id) if model == id => id.clone(),
-        (models @ ([_] | [_, _] | [_, _, _]), id) => format!("{}: limit {id}", models.join(", ")),
-        ([model, others @ ..], id) => format!("{model} and {} more models: limit {id}", others.len()),
-    }
+/// Returns a limit's models. Its id follows if another of `all` limits has one of those models too.
+fn title(limit: &Limit, all: &[Limit]) -> String {
+    let id = &limit.limit_id;
+    let models = match &limit.models[..] {
+        [] => return id.clone(),
+        [model, others @ ..] if others.len() > 2 => format!("{model} and {} more models", others.len()),
+        models => models.join(", "),
+    };
+
+    let mut others = all.iter().filter(|other| other.limit_id != *id);
+    let is_ambiguous = others.any(|other| other.models.iter().any(|model| limit.models.contains(model)));
+    if is_ambiguous && models != *id { format!("{models} (limit {id})") } else { models }
 }
 
 fn show_excess(limit: &Limit, excess: &Excess, lines: &mut String) -> Result {
@@ -454,10 +476,10 @@ fn show_excess(limit: &Limit, excess: &Excess, lines: &mut String) -> Result {
 }
 
 /// Writes one limit's section. `only` is the result of `this_pod_only`, so it is empty if the pod has no peers.
-fn show_limit(limit: &Limit, all_reachable: bool, only: &str, lines: &mut String) -> Result {
+fn show_limit(limit: &Limit, title: &str, all_reachable: bool, only: &str, lines: &mut String) -> Result {
     let refused: u64 = limit.refused.values().sum();
     let refused =
-        if refused > 0 { format!("; {} requests rejected by this pod", grouped(refused)) } else { String::new() };
+        if refused > 0 { format!(": {} rejected by this pod", format_requests(refused)) } else { String::new() };
     let paused = limit
         .upstream_paused_ms
         .map(|left| format!("; the upstream asked to pause for another {}", format_duration(left)));
@@ -469,7 +491,7 @@ fn show_limit(limit: &Limit, all_reachable: bool, only: &str, lines: &mut String
         ShownMode::Sum { .. } => " (sum mode)",
         ShownMode::Other(_) => " (in a mode unknown to this version of quotum)",
     };
-    writeln!(lines, "\n{}{mode}{refused}{}", title(limit), paused.unwrap_or_default())?;
+    writeln!(lines, "\n{title}{mode}{refused}{}", paused.unwrap_or_default())?;
 
     if let Some(slots) = limit.slots {
         show_slots(slots, !only.is_empty(), lines)?;
@@ -541,15 +563,15 @@ fn show_bucket(quota: &QuotaStatus, refill: u64, all_reachable: bool, lines: &mu
     };
     let unit = quota.unit.replace('_', " ");
     let available = grouped(quota.remaining.unwrap_or(0));
-    write!(lines, "  {} {unit} {period}: {available} available now, ", grouped(refill))?;
+    write!(lines, "  {} {unit} {period}, at most {} at once. ", grouped(refill), grouped(quota.limit))?;
 
     if quota.margin_unreachable > 0 {
         let state = if all_reachable { "held back" } else { "held by unreachable pods" };
-        writeln!(lines, "{} {state}", grouped(quota.margin_unreachable))
+        writeln!(lines, "{available} available now, {} {state}.", grouped(quota.margin_unreachable))
     } else if quota.used > 0 {
-        writeln!(lines, "full ({}) in {}", grouped(quota.limit), format_duration(quota.resets_in_ms))
+        writeln!(lines, "{available} available now, all of it in {}.", format_duration(quota.resets_in_ms))
     } else {
-        writeln!(lines, "full")
+        writeln!(lines, "None used.")
     }
 }
 

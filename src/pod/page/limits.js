@@ -13,13 +13,14 @@ const PERIODS = { 1000: "a second", 60000: "a minute", 3600000: "an hour", 86400
 function bucketPart(status, limit, quota, permille) {
   const unit = words(quota.unit), period = PERIODS[quota.window_ms] ?? readableQuota(`per ${quota.window_ms / 1000}s`);
   const held = livePeers(status).some((peer) => !peer.reachable) || status.blocked.length ? "held by unreachable pods" : "held back";
-  const outlook = quota.margin_unreachable ? `${grouped(quota.margin_unreachable)} ${held}`
-    : quota.used ? `full (${grouped(quota.limit)}) in ${duration(quota.resets_in_ms)}` : "full";
+  const available = `${grouped(quota.remaining)} available now`;
+  const level = quota.margin_unreachable ? `${available}, ${grouped(quota.margin_unreachable)} ${held}.`
+    : quota.used ? `${available}, all of it in ${duration(quota.resets_in_ms)}.` : "None used.";
   return part(
     figure(grouped(quota.refill), `${unit} ${period}`),
     bar(quota.limit - quota.remaining, quota.limit, `${limit.limit_id}, ${unit}`),
-    line("small", `${grouped(quota.remaining)} available now, ${outlook}`),
-    line("small soft caption", "Peak usage per minute (dashed: a full bucket)"),
+    line("small", `At most ${grouped(quota.limit)} at once. ${level}`),
+    line("small soft caption", "Peak usage per minute (dashed: the most at once)"),
     chart(status, permille));
 }
 
@@ -95,9 +96,10 @@ function limitCard(status, limit, history) {
   const quotas = limit.quotas.filter((quota) => quota.limit !== UNLIMITED);
   const budget = status.budgets?.find((one) => one.deployments?.some((id) => limit.deployments?.includes(id)));
   const isOwnId = limit.deployments?.length === 1 && limit.deployments[0] === limit.limit_id;
+  const isAmbiguous = status.limits.some((other) => other !== limit && other.models?.some((model) => limit.models?.includes(model)));
   return element("article", { class: "card" },
     heading(title, mode === "observe" ? dryRunTag() : mode !== "strict" && tag(`${mode} mode`), allPodsTag(status)),
-    title !== limit.limit_id && line("small soft", `${isOwnId ? "Deployment" : "Limit"} ${limit.limit_id}`),
+    isAmbiguous && title !== limit.limit_id && line("small soft", `${isOwnId ? "Deployment" : "Limit"} ${limit.limit_id}`),
     !limit.deployments && line("small soft", "Only other pods have this limit configured"),
     limitNotes(limit),
     !quotas.length && !limit.slots && line("soft note", budget ? `Limited only by the budget of ${budget.name}` : "No limit on tokens or requests"),

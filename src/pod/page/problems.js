@@ -19,6 +19,13 @@ function problems(status) {
     const why = one.why ?? (one.status ? `status ${one.status}` : one.outcome);
     all.push([`The upstream of ${one.deployment} is failing (${grouped(one.in_a_row)} in a row on this pod): ${why}.`]);
   }
+  for (const one of status.rejecting_upstreams ?? [])
+    all.push([
+      `The upstream of ${one.deployment} has rejected the last ${grouped(one.in_a_row)} requests on this pod, most recently with status ${one.status}.`,
+      [404, 405].includes(one.status)
+        ? "Check that upstream ends in the API's base path, such as /v1, and that the provider has this model."
+        : "The clients get the upstream's error, which says whether their requests or the deployment are wrong.",
+    ]);
   for (const { host, why } of status.failing_lookups ?? [])
     all.push([`DNS lookups of ${host} are failing on this pod: ${why}.`, "Its last addresses are used until they are an hour old. Check your DNS servers."]);
   for (const { deployment, path, responses } of status.unmetered ?? [])
@@ -50,9 +57,12 @@ function withCommand(advice) {
   return [text, command && element("code", {}, command)];
 }
 
+// Replaces each generated id of a deployment in a text with its model, if that identifies it.
+const withModels = (status, text) => text.replace(/[^\s(]+-[0-9a-f]{16}\b/g, (id) => deploymentName(status, id));
+
 function showProblems(status) {
   const [shown, more] = shortened("problems", problems(status), 5);
-  update("problems", shown.map(([what, advice]) => element("li", {}, line("", what), advice && line("small soft", withCommand(advice)))), more && element("li", { class: "plain" }, more));
+  update("problems", shown.map(([what, advice]) => element("li", {}, line("", withModels(status, what)), advice && line("small soft", withCommand(advice)))), more && element("li", { class: "plain" }, more));
 }
 
 function dryRunLimit({ deployment, each, limit }) {
@@ -63,7 +73,7 @@ function dryRunLimit({ deployment, each, limit }) {
 function showDryRuns(status) {
   const [shown, more] = shortened("dry runs", (status.would_refuse ?? []).filter((one) => one.count).sort((a, b) => b.count - a.count), 3);
   const item = (one) => element("li", {},
-    line("", dryRunTag(), ` ${plural(one.count, "request")} would have been rejected by ${dryRunLimit(one)}.`),
+    line("", dryRunTag(), ` ${plural(one.count, "request")} would have been rejected by ${withModels(status, dryRunLimit(one))}.`),
     line("small soft", "Counted on this pod since it started.", one.callers && ` Most affected: ${one.callers.slice(0, 5).map(({ who, count }) => `${who} (${grouped(count)})`).join(", ")}`));
   update("dry-runs", shown.map(item), more && element("li", { class: "plain" }, more));
 }

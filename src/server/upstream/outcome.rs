@@ -108,6 +108,8 @@ struct Record {
     /// The cached success counter, because looking it up by its labels is slow.
     successes: Option<Counter>,
     streak: FailureStreak,
+    /// The requests that the upstream has rejected as invalid since the last success.
+    rejections: FailureStreak,
     /// The requests that were abandoned without output since the last success.
     abandoned: u32,
 }
@@ -152,10 +154,13 @@ impl Outcomes {
             self.telemetry.answered(deployment, outcome.name());
         }
 
+        if outcome == Outcome::ClientError {
+            self.record_rejection(deployment, status);
+        }
         let Some(is_bad) = outcome.is_bad() else { return };
 
         let mut records = self.records.lock().ignore_poison();
-        let Record { successes, streak, abandoned } = match records.get_mut(deployment) {
+        let Record { successes, streak, rejections, abandoned } = match records.get_mut(deployment) {
             Some(record) => record,
             None => records.entry(deployment.to_owned()).or_default(),
         };
@@ -163,6 +168,10 @@ impl Outcomes {
         if !is_bad {
             *abandoned = 0;
             successes.get_or_insert_with(|| self.telemetry.response_counter(deployment, outcome.name())).inc();
+            if rejections.in_a_row > 0 {
+                rejections.record(false, FAILURE_THRESHOLD, Instant::now());
+                self.telemetry.rejecting().remove(deployment);
+            }
             if streak.in_a_row == 0 {
                 return;
             }
@@ -187,6 +196,35 @@ impl Outcomes {
 
         if let Some(change) = change {
             change.log(deployment, outcome, status, why);
+        }
+    }
+
+    /// Counts a request that the upstream rejected as invalid. One is the client's fault, but a series without any success
+    /// suggests a wrong URL or model name. It is only reported, because one client can cause it too.
+    fn record_rejection(&self, deployment: &str, status: Option<u16>) {
+        let mut records = self.records.lock().ignore_poison();
+        let rejections = &mut records.entry(deployment.to_owned()).or_default().rejections;
+        let change = rejections.record(true, FAILURE_THRESHOLD, Instant::now());
+        if rejections.in_a_row < FAILURE_THRESHOLD {
+            return;
+        }
+
+        let rejecting = FailingUpstream {
+            deployment: deployment.to_owned(),
+            outcome: Outcome::ClientError.name().to_owned(),
+            status,
+            why: None,
+            in_a_row: rejections.in_a_row,
+            last_unix_ms: unix_ms(),
+        };
+        // The entry is added under the lock, so that it cannot outlive a success that is recorded at the same time.
+        self.telemetry.rejecting().insert(rejecting.clone());
+        drop(records);
+
+        if change.is_some() {
+            let problem = rejecting.describe_rejections();
+            let advice = rejecting.rejection_advice();
+            tracing::warn!(event = "upstream_rejecting", deployment, status, "the upstream of {problem}. {advice}");
         }
     }
 }

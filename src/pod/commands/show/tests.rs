@@ -62,7 +62,7 @@ fn status_shows_peers_and_usage() {
         "pod-a (10.0.0.1:7946) is ready\n\
          shares its limits with pod-b (10.0.0.2:7946)\n\
          \n\
-         gpt-4o; 12 requests rejected by this pod\n  \
+         gpt-4o: 12 requests rejected by this pod\n  \
          73% of 100,000 tokens used, resets in 12 s (100000 tokens per 60s)\n  \
          pod-b has another limit: 5 tokens per 60s. Give all pods the same configuration."
     );
@@ -244,9 +244,14 @@ fn status_shows_what_a_dry_run_would_have_rejected() {
 #[test]
 fn bucket_starts_with_the_configured_amount_and_never_resets() {
     for (window_ms, used, margin_unreachable, expected) in [
-        (60_000, 21_530, 0, "a minute: 63,310 available now, full (84,840) in 8.0 s"),
-        (86_400_000, 0, 0, "a day: 84,840 available now, full"),
-        (300_000, 560, 28_280, "per 5m: 56,000 available now, 28,280 held by unreachable pods"),
+        (60_000, 21_530, 0, "a minute, at most 84,840 at once. 63,310 available now, all of it in 8.0 s."),
+        (86_400_000, 0, 0, "a day, at most 84,840 at once. None used."),
+        (
+            300_000,
+            560,
+            28_280,
+            "per 5m, at most 84,840 at once. 56,000 available now, 28,280 held by unreachable pods.",
+        ),
     ] {
         let quota = QuotaStatus {
             unit: "input_tokens".into(),
@@ -263,4 +268,19 @@ fn bucket_starts_with_the_configured_amount_and_never_resets() {
         show_quota(&quota, false, "", &mut line).unwrap();
         assert_eq!(line, format!("  100,000 input tokens {expected}\n"));
     }
+}
+
+#[test]
+fn limit_id_is_shown_only_if_its_models_do_not_identify_it() {
+    let limit = |id: &str, models: &[&str]| Limit {
+        limit_id: id.into(),
+        models: models.iter().map(ToString::to_string).collect(),
+        ..Limit::default()
+    };
+    let all =
+        [limit("east", &["gpt"]), limit("west", &["gpt", "mini"]), limit("c-4d03", &["claude"]), limit("own", &[])];
+
+    let titles = all.each_ref().map(|limit| title(limit, &all));
+
+    assert_eq!(titles, ["gpt (limit east)", "gpt, mini (limit west)", "claude", "own"]);
 }
