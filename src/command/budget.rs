@@ -24,7 +24,7 @@ pub(crate) struct Options {
     /// Select a descriptor in this domain of Envoy's rate limit service. The LABEL=VALUE pairs are its entries.
     #[arg(long, requires = "caller", conflicts_with = "deployment")]
     domain: Option<String>,
-    /// Add this amount to the usage.
+    /// Add this amount to the usage, which leaves less. To raise the limit, edit its amount.
     #[arg(long, value_name = "AMOUNT", group = "change", value_parser = amount, allow_negative_numbers = true)]
     add: Option<Amount>,
     /// Subtract this amount from the usage, which stops at zero.

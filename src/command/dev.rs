@@ -24,13 +24,19 @@ use crate::{NO_PORT, demo, print, print_error};
 /// Timeout for every pod to get its share of the limits. That normally takes only a few gossip rounds.
 const SHARE_TIMEOUT: Duration = Duration::from_secs(15);
 
+const WAITING: &str = "Waiting for the pods' first window to start. With `preset: never_exceed` or `first_window: wait`, \
+                       new pods spend nothing of a window that is already running.";
+
+const STILL_WAITING: &str =
+    "Not every pod has its share of the limits yet, so requests can get 429. `quotum status` shows when that ends.";
+
 /// The default admin address of `quotum status`.
 const ADMIN: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 9090);
 
 /// Options of `quotum dev`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Options {
-    /// The same as --config, written as for `quotum check-config`.
+    /// Config file. The same as --config.
     #[arg(conflicts_with = "config")]
     file: Option<PathBuf>,
     /// Number of pods to start.
@@ -121,7 +127,10 @@ async fn start(options: &Options, folder: &Folder) -> Result<Vec<Pod>> {
             return Ok(pods);
         }
     }
-    bail!("other processes took the ports chosen for the pods {START_ATTEMPTS} times in a row. Try again.");
+    bail!(
+        "the pods failed to start {START_ATTEMPTS} times in a row, because a port was in use or a file could not be \
+         read. Their messages above name it."
+    );
 }
 
 /// Starts the pods; `None` if a port was taken.
@@ -147,6 +156,9 @@ async fn start_once(options: &Options, folder: &Folder) -> Result<Option<Vec<Pod
         let mut variables: Vec<_> =
             std::env::vars_os().filter(|(name, _)| !name.to_str().is_some_and(is_setting)).collect();
         variables.push(("QUOTUM_STATE_DIR".into(), folder.path.join(&name).into()));
+        if options.config.is_none() {
+            variables.push(("QUOTUM_PRESET".into(), "whole_limit".into()));
+        }
         if std::env::var_os("RUST_LOG").is_none() {
             variables.push(("RUST_LOG".into(), "warn".into()));
         }
@@ -165,12 +177,22 @@ async fn start_once(options: &Options, folder: &Folder) -> Result<Option<Vec<Pod
 async fn wait_for_shares(pods: &[Pod]) -> Result<()> {
     let client = Client::new();
     let began = tokio::time::Instant::now();
+    let mut is_explained = false;
 
     for pod in pods {
         loop {
             let status: PodStatus = client.json(&format!("{}/status", pod.admin)).await?;
-            if (status.ready && status.has_share) || began.elapsed() > SHARE_TIMEOUT {
+            if status.first_window == "wait" && pods.len() > 1 && !is_explained {
+                print_error(format_args!("{WAITING}"));
+                is_explained = true;
+            }
+
+            if status.ready && status.has_share {
                 break;
+            }
+            if began.elapsed() > SHARE_TIMEOUT {
+                print_error(format_args!("{STILL_WAITING}"));
+                return Ok(());
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }

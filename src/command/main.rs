@@ -12,6 +12,7 @@ mod dev;
 mod key;
 mod load;
 mod log;
+mod manual;
 mod ratelimit;
 mod table;
 #[cfg(test)]
@@ -27,6 +28,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, CommandFactory, Parser, Subcommand};
+use clap_complete::Shell;
 use serde_json::json;
 
 use quotum::config::Flags;
@@ -73,7 +75,7 @@ enum Command {
         /// The file to check, a directory of rule files, or `-` for standard input.
         #[arg(required_unless_present = "config")]
         file: Option<PathBuf>,
-        /// The same as FILE, written as for `quotum serve`.
+        /// The same as FILE.
         #[arg(long, value_name = "FILE", conflicts_with = "file")]
         config: Option<PathBuf>,
         /// Check only the file's text, without reading environment variables or the files that it refers to.
@@ -104,15 +106,16 @@ enum Command {
     /// Create API keys for the callers file.
     #[command(subcommand, after_help = help::KEY, flatten_help = true, disable_help_subcommand = true)]
     Key(key::Command),
+    /// Print a script that completes quotum's commands and flags in a shell.
+    #[command(after_help = help::COMPLETIONS)]
+    Completions {
+        /// The shell that will load the script.
+        shell: Shell,
+    },
     /// Print the help for a command, or a page of the manual.
     #[command(after_help = help::HELP)]
     Help {
-        /// A command, or one of: quickstart, how-it-works, configuration, cli, http-api, caller-limits, api-keys, jwt,
-        /// budgets, concurrency, dry-run, providers, routing, litellm-config, cloud-identity, envoy, envoy-settings,
-        /// networks, operating, metrics, troubleshooting, performance, sidecar, coding-agents,
-        /// native-apis, verifying, usage-records, gateway, guarantees, upgrading, kubernetes, litellm, litellm-reference,
-        /// python, python-reference, embedding, callers-file, charging, upstreams, record-format, rivals, glossary,
-        /// batch-jobs, without-kubernetes, several-clusters, self-hosted, with-and-without.
+        #[arg(help = format!("A command, or one of: {}", manual::names()))]
         topic: Option<String>,
     },
     /// Declare a replica permanently dead, so that the other pods can take over its share of the limits.
@@ -128,59 +131,6 @@ enum Command {
         admin: admin::Target,
     },
 }
-
-/// Manual pages embedded in the binary, because `docs/` is not installed with it.
-const PAGES: &[(&str, &str)] = &[
-    ("quickstart", include_str!("../../docs/quickstart.md")),
-    ("how-it-works", include_str!("../../docs/how-it-works.md")),
-    ("configuration", include_str!("../../docs/configuration.md")),
-    ("cli", include_str!("../../docs/cli.md")),
-    ("http-api", include_str!("../../docs/http-api.md")),
-    ("caller-limits", include_str!("../../docs/caller-limits.md")),
-    ("api-keys", include_str!("../../docs/api-keys.md")),
-    ("without-kubernetes", include_str!("../../docs/without-kubernetes.md")),
-    ("python-frameworks", include_str!("../../docs/python.md")),
-    ("batch-jobs", include_str!("../../docs/batch-jobs.md")),
-    ("jwt", include_str!("../../docs/jwt.md")),
-    ("budgets", include_str!("../../docs/budgets.md")),
-    ("concurrency", include_str!("../../docs/concurrency.md")),
-    ("self-hosted", include_str!("../../docs/self-hosted.md")),
-    ("dry-run", include_str!("../../docs/dry-run.md")),
-    ("providers", include_str!("../../docs/providers.md")),
-    ("routing", include_str!("../../docs/routing.md")),
-    ("litellm-config", include_str!("../../docs/litellm-config.md")),
-    ("cloud-identity", include_str!("../../docs/cloud-identity.md")),
-    ("envoy", include_str!("../../docs/envoy.md")),
-    ("envoy-settings", include_str!("../../docs/envoy-settings.md")),
-    ("networks", include_str!("../../docs/networks.md")),
-    ("operating", include_str!("../../docs/operating.md")),
-    ("metrics", include_str!("../../docs/metrics.md")),
-    ("usage-reports", include_str!("../../docs/usage-records.md")),
-    ("usage-records", include_str!("../../docs/usage-records.md")),
-    ("troubleshooting", include_str!("../../docs/troubleshooting.md")),
-    ("performance", include_str!("../../docs/performance.md")),
-    ("sidecar", include_str!("../../docs/sidecar.md")),
-    ("coding-agents", include_str!("../../docs/coding-agents.md")),
-    ("native-apis", include_str!("../../docs/native-apis.md")),
-    ("verifying", include_str!("../../docs/verifying.md")),
-    ("gateway", include_str!("../../docs/gateway.md")),
-    ("guarantees", include_str!("../../docs/guarantees.md")),
-    ("upgrading", include_str!("../../docs/upgrading.md")),
-    ("kubernetes", include_str!("../../docs/kubernetes.md")),
-    ("litellm", include_str!("../../docs/litellm.md")),
-    ("litellm-reference", include_str!("../../docs/litellm-reference.md")),
-    ("python", include_str!("../../docs/python.md")),
-    ("python-reference", include_str!("../../docs/python-reference.md")),
-    ("embedding", include_str!("../../docs/embedding.md")),
-    ("callers-file", include_str!("../../docs/callers-file.md")),
-    ("charging", include_str!("../../docs/charging.md")),
-    ("upstreams", include_str!("../../docs/upstreams.md")),
-    ("record-format", include_str!("../../docs/record-format.md")),
-    ("several-clusters", include_str!("../../docs/several-clusters.md")),
-    ("rivals", include_str!("../../docs/rivals.md")),
-    ("with-and-without", include_str!("../../docs/with-and-without.md")),
-    ("glossary", include_str!("../../docs/glossary.md")),
-];
 
 /// Text shown below the flags in `--help`.
 mod help {
@@ -226,7 +176,8 @@ Exit codes: 0 quotum enforced the limit and no request failed; 1 the limit was e
 failed, or the demo could not run; 64 invalid flags; 130 or 143 interrupted.";
 
     pub(crate) const DEV: &str = "\
-The pods share the limits in the config file and reload it when it changes. They all stop when this command exits.
+The pods share the limits in the config file and reload it when it changes. Without a file, they serve a fake provider
+with `preset: whole_limit`. They all stop when this command exits.
 
 Exit codes: 0 stopped by a signal; 64 invalid flags; 69 the address is in use; 1 the pods failed to start.";
 
@@ -235,8 +186,8 @@ The kind of file is detected from its top-level fields. A config file is checked
 rule files that it refers to, using this machine's environment variables and files. Use --offline where those differ
 from the pods', for example in CI.
 
-For a config file, the output ends with what the proxy promises with these settings. `quotum help guarantees` has the
-conditions.
+The first line of the output is the verdict. For a config file, the output ends with what the proxy promises with these
+settings. `quotum help guarantees` has the conditions.
 
 Each problem is printed to standard error as one line with the file, line, column, field and cause. An invalid rule
 fails the check, although a pod would skip it and start.
@@ -261,9 +212,17 @@ Examples:
 
 The key is not stored, and cannot be shown again. With --add-to, standard output has only the key. Without it, the
 entry goes to standard output and the key to standard error. To rotate, restrict or revoke a key, run
-`quotum help api-keys`.
+`quotum help caller-limits`.
 
 Exit codes: 0 success; 64 invalid flags or an invalid callers file; 1 the operating system denied a resource.";
+
+    pub(crate) const COMPLETIONS: &str = "\
+Examples:
+  source <(quotum completions bash)                                    In ~/.bashrc
+  source <(quotum completions zsh)                                     In ~/.zshrc, after compinit
+  quotum completions fish > ~/.config/fish/completions/quotum.fish     Once
+
+Exit codes: 0 success; 64 unknown shell.";
 
     pub(crate) const HELP: &str = "Exit codes: 0 success; 64 unknown command or page.";
 
@@ -275,7 +234,7 @@ Exit codes: 0 success; 64 invalid flags or an invalid callers file; 1 the operat
 // name the variable. `tests/reference.rs` checks this help text against the loader.
 #[derive(Debug, Args)]
 struct Serve {
-    /// The same as --config, written as for `quotum check-config`.
+    /// Config file. The same as --config.
     #[arg(conflicts_with = "config")]
     file: Option<PathBuf>,
     #[arg(
@@ -399,16 +358,24 @@ async fn run(command: Command) -> ExitCode {
         Command::Budget(options) => to_exit_code(budget::run(options).await),
         Command::Usage(options) => usage::run(options),
         Command::Key(command) => key::run(command),
+        Command::Completions { shell } => completions(shell),
         Command::Help { topic } => help(topic.as_deref()),
         Command::Forget { replica, admin, .. } => to_exit_code(forget::run(replica.as_deref(), &admin.address()).await),
     }
+}
+
+fn completions(shell: Shell) -> ExitCode {
+    // The generator panics if a write fails, as it would on a closed pipe, so it writes to memory.
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut Cli::command(), "quotum", &mut script);
+    to_exit_code(print(format_args!("{}", String::from_utf8_lossy(&script).trim_end())).map_err(Into::into))
 }
 
 fn help(topic: Option<&str>) -> ExitCode {
     let mut command = Cli::command();
     command.build();
 
-    let page = PAGES.iter().find(|(name, _)| Some(*name) == topic).map(|(_, page)| (*page).to_owned());
+    let page = topic.and_then(manual::page).map(str::to_owned);
     let text = page.or_else(|| match topic {
         None => Some(command.render_long_help().to_string()),
         // `build` above makes the usage line show the full name, such as `quotum serve`.
@@ -418,7 +385,7 @@ fn help(topic: Option<&str>) -> ExitCode {
     match text {
         Some(text) => to_exit_code(print(format_args!("{}", text.trim_end())).map_err(Into::into)),
         None => {
-            let pages = PAGES.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", ");
+            let pages = manual::names();
             print_error(format_args!("quotum: unknown command or manual page. Available pages: {pages}"));
             ExitCode::from(BAD_CONFIG)
         }

@@ -22,8 +22,8 @@ use crate::membership::closed::{hours_and_minutes, longest_closure};
 pub(super) const CONFIG_FIELDS: [&str; 8] =
     ["deployments", "litellm_config", "model_list", "rls", "proxy", "gossip", "admin", "node"];
 
-/// Checks a configuration, a callers file, a rule file or a directory of rule files, and returns the lines to print. If
-/// `offline`, environment variables and files referenced by the configuration are not read.
+/// Checks a configuration, a callers file, a rule file or a directory of rule files, and returns the lines to print, with the
+/// verdict first. If `offline`, environment variables and files referenced by the configuration are not read.
 ///
 /// # Errors
 /// Lists every problem, including invalid rules that a pod would skip.
@@ -38,7 +38,7 @@ pub fn check_path(path: &Path, offline: bool) -> Result<Vec<String>, ConfigError
         if !check.problems.is_empty() {
             return Err(ConfigError { problems: check.problems });
         }
-        return Ok([check.warnings, rules_at(path, selection, merges)?].concat());
+        return Ok([rules_at(path, selection, merges)?, check.warnings].concat());
     }
 
     // A pipe can be read only once.
@@ -57,13 +57,14 @@ pub fn check_path(path: &Path, offline: bool) -> Result<Vec<String>, ConfigError
         let callers = callers::parse(&text, &name).map_err(|problems| ConfigError { problems })?.unwrap_or_default();
         let summary = describe_callers(path, &callers);
         let limits = [
+            callers.describe_quotas(),
             callers.describe_budgets(),
             callers.describe_slots(),
             callers.describe_access(),
             callers.describe_dry_run(),
         ]
         .concat();
-        return Ok([limits, time_zone_note(&callers, &[]), callers.warnings(path), summary].concat());
+        return Ok([summary, callers.warnings(path), limits, time_zone_note(&callers, &[])].concat());
     }
 
     let text = secret_files::text(path, bytes).map_err(|error| file_error(path, error))?;
@@ -73,12 +74,13 @@ pub fn check_path(path: &Path, offline: bool) -> Result<Vec<String>, ConfigError
     let mut named = super::model::capacity::of_deployments(&config);
     named.extend(first_window_warnings(&name, &config));
     if !offline {
+        named.extend(config.proxy.callers_file.iter().flat_map(|path| describe_callers(path, &config.proxy.callers)));
+        named.extend(config.proxy.callers.describe_quotas());
         named.extend(config.proxy.callers.describe_budgets());
         named.extend(config.proxy.callers.describe_slots());
         named.extend(config.proxy.callers.describe_access());
         named.extend(config.proxy.callers.describe_dry_run());
         named.extend(time_zone_note(&config.proxy.callers, &config.deployments));
-        named.extend(config.proxy.callers_file.iter().flat_map(|path| describe_callers(path, &config.proxy.callers)));
         if let Some(rls) = &config.rls
             && rls.xds.is_none()
         {
@@ -92,7 +94,8 @@ pub fn check_path(path: &Path, offline: bool) -> Result<Vec<String>, ConfigError
 
     let Checked { deployments, understood, remarks } = checked(config);
     let note = if offline { " (checked offline)" } else { "" };
-    Ok([understood, remarks, named, vec![format!("{name}: fine{note}, {}", count(deployments, "deployment"))]].concat())
+    let verdict = format!("{name}: fine{note}, {}", count(deployments, "deployment"));
+    Ok([vec![verdict], remarks, understood, named].concat())
 }
 
 /// Returns a warning for each deployment that a new fleet can keep closed for over a minute. It does not depend on the
@@ -165,11 +168,10 @@ fn describe_rules(path: &Path, rules: &Rules, reports: Vec<Report>) -> Result<Ve
         return Err(ConfigError { problems: errors.into_iter().flat_map(|report| report.problems).collect() });
     }
 
-    let domains = rules.0.iter().map(|(name, level)| format!("  domain {name}: {}", count(level.limits(), "limit")));
-    let mut lines: Vec<String> = domains.collect();
-    lines.extend(warnings.iter().map(|warning| format!("warning: {}", warning.details())));
     let kind = if path.is_dir() { "directory of rule files" } else { "rule file" };
-    lines.push(format!("{}: fine, {kind} with {}", path.display(), count(rules.0.len(), "domain")));
+    let mut lines = vec![format!("{}: fine, {kind} with {}", path.display(), count(rules.0.len(), "domain"))];
+    lines.extend(warnings.iter().map(|warning| format!("warning: {}", warning.details())));
+    lines.extend(rules.0.iter().map(|(name, level)| format!("  domain {name}: {}", count(level.limits(), "limit"))));
     Ok(lines)
 }
 
@@ -182,11 +184,8 @@ fn describe_callers(path: &Path, callers: &Callers) -> Vec<String> {
     };
     let summary = format!("{}: fine, callers file with {keys}{issuers} and {rules}", path.display());
 
-    super::model::capacity::of_callers(callers)
-        .into_iter()
-        .chain(callers.issuers.iter().map(Issuer::describe))
-        .chain([summary])
-        .collect()
+    let issuers = callers.issuers.iter().map(Issuer::describe).collect();
+    [vec![summary], super::model::capacity::of_callers(callers), issuers].concat()
 }
 
 fn count(number: usize, noun: &str) -> String {

@@ -9,6 +9,7 @@ mod cgroup;
 pub mod envoy;
 mod inspect;
 mod litellm;
+mod literal_keys;
 mod memory;
 pub(crate) mod model;
 mod native;
@@ -174,6 +175,17 @@ fn file_error(path: &Path, error: secret_files::FileError) -> ConfigError {
 
 /// Parses and validates a file in quotum's or LiteLLM's format. Without `env`, the check is offline.
 fn understood(text: &str, name: &str, env: Option<Environment<'_>>, flags: &Flags) -> Result<Config, ConfigError> {
+    let mut config = parse_either_format(text, name, env, flags)?;
+    config.remarks.extend(literal_keys::warnings(name, &config));
+    Ok(config)
+}
+
+fn parse_either_format(
+    text: &str,
+    name: &str,
+    env: Option<Environment<'_>>,
+    flags: &Flags,
+) -> Result<Config, ConfigError> {
     if litellm::is_litellm_file(text) {
         let read = litellm::read(text, name, env);
         return native::check(File::default(), Some(read), name, env, flags);

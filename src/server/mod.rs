@@ -4,6 +4,7 @@
 //! gracefully transfers its rights to its peers before it exits.
 
 mod admin;
+mod announce;
 mod auth;
 mod background_files;
 mod budgets;
@@ -34,7 +35,6 @@ pub use self::downstream::listener as listen;
 pub use self::lifecycle as pod;
 pub use crate::record_reader;
 
-use std::io::Write;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::sync::Arc;
 
@@ -47,7 +47,6 @@ use self::records::writer::Writer;
 use self::upstream::clients;
 use crate::cluster::{Cluster, ClusterConfig, Seeds};
 use crate::{Builder, Limiter, Quota};
-use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
@@ -173,15 +172,14 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
     );
     files.report_to(&pod.telemetry);
 
-    announce(
-        proxy_port.as_ref(),
-        tls.is_some(),
-        &admin_port,
-        rls_ports.as_ref(),
-        metrics_port.as_ref(),
-        cluster.as_deref(),
-        &pod.limiter,
-    )?;
+    let ports = announce::Ports {
+        proxy: proxy_port.as_ref(),
+        has_tls: tls.is_some(),
+        admin: &admin_port,
+        rls: rls_ports.as_ref(),
+        metrics: metrics_port.as_ref(),
+    };
+    announce::announce(&ports, &config.deployments, cluster.as_deref(), &pod.limiter)?;
     if config.embedded_stub {
         log_fake_provider();
     }
@@ -387,52 +385,6 @@ fn seeds(gossip: &Gossip) -> Result<Seeds, StartError> {
         (Some(pods), Seeds::Alone) => pods.seeds(None, address_of(gossip.listen).port()).map_err(StartError::Platform),
         _ => Ok(gossip.seeds.clone()),
     }
-}
-
-/// Prints the pod's addresses to standard output as one JSON line, which scripts wait for.
-fn announce(
-    proxy: Option<&TcpListener>,
-    has_tls: bool,
-    admin: &TcpListener,
-    rls: Option<&[TcpListener; 2]>,
-    metrics: Option<&TcpListener>,
-    cluster: Option<&Cluster>,
-    limiter: &Limiter,
-) -> std::io::Result<()> {
-    let status = limiter.with_ledger(|ledger, now| ledger.status_without_limits(now));
-    let address = |listener: &TcpListener| listener.local_addr().map(|addr| addr.to_string());
-    let mut line = json!({
-        "proxy": proxy.map(address).transpose()?,
-        "admin": address(admin)?,
-        "gossip": cluster.map(|cluster| cluster.local_addr().to_string()),
-        "replica": status.replica.to_string(),
-    });
-
-    if has_tls {
-        line["tls"] = true.into();
-    }
-    if let Some([grpc, http]) = rls {
-        line["rls"] = json!({ "grpc": address(grpc)?, "http": address(http)? });
-    }
-    if let Some(metrics) = metrics {
-        line["rls"]["metrics"] = address(metrics)?.into();
-    }
-
-    tracing::info!(event = "started", node = status.node, version = VERSION, "started as replica {}", status.replica);
-
-    // Standard output may be a full pipe, which must not keep the pod from serving.
-    let (printed, is_printed) = std::sync::mpsc::channel();
-    std::thread::Builder::new().name("announce".into()).spawn(move || {
-        let mut out = std::io::stdout().lock();
-        if let Err(error) = writeln!(out, "{line}").and_then(|()| out.flush()) {
-            // Not fatal: a script that waits for the line will hang, but the pod can still serve callers.
-            tracing::warn!(event = "not_announced", %error, "failed to print the startup line to standard output: {line}");
-        }
-        let _ = printed.send(());
-    })?;
-    // The line should precede all usage records.
-    let _ = is_printed.recv_timeout(std::time::Duration::from_secs(1));
-    Ok(())
 }
 
 /// Returns the admin router for a standalone limiter, without a cluster or a proxy.

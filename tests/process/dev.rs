@@ -95,3 +95,26 @@ fn file_gets_its_variables_and_ignored_settings_are_reported() {
     let log = dev.log();
     assert!(log.contains("dev ignores QUOTUM_LOST_PODS") && !log.contains("QUOTUM_KEY"), "{log}");
 }
+
+#[test]
+fn pods_without_a_file_have_the_recommended_preset() {
+    let folder = Folder::new();
+    let dev = Pod::spawn(&folder, "dev", &mut quotum(&["dev", "--listen", "127.0.0.1:0", "--json"]));
+
+    let admin = dev.addresses["pods"][0]["admin"].as_str().unwrap().trim_start_matches("http://");
+    let status = json_body(&http_request(admin, "GET", "/status", "", ""));
+
+    assert_eq!(status["preset"], "whole_limit");
+}
+
+#[test]
+fn wait_for_the_first_window_is_explained() {
+    let folder = Folder::new();
+    let file = "preset: never_exceed\n\
+                deployments: [{ model: gpt, upstream: 'http://127.0.0.1:1/v1', limits: [{ unit: requests, amount: 6, window: 1s }] }]";
+    let file = folder.write("quotum.yaml", file);
+
+    let dev = Pod::spawn(&folder, "dev", &mut quotum(&["dev", "--listen", "127.0.0.1:0", "--json", &file]));
+
+    dev.await_log("Waiting for the pods' first window");
+}

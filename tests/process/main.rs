@@ -11,6 +11,7 @@ mod demo;
 mod dev;
 mod dry_run;
 mod environment;
+mod first_hour;
 mod fleet;
 mod fleet_view;
 mod guaranteed_share;

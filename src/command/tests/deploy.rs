@@ -520,9 +520,8 @@ fn shipped_config_passes_offline_check() {
 #[test]
 fn image_build_includes_embedded_pages() {
     let ignored = file(".dockerignore");
-    let program = file("src/command/main.rs");
-    let pages: Vec<&str> = after(&program, "include_str!(\"../../").collect();
-    assert!(pages.contains(&"docs/quickstart.md"), "{pages:?}");
+    let pages: Vec<String> = crate::manual::names().split(", ").map(|name| format!("docs/{name}.md")).collect();
+    assert!(pages.iter().any(|page| page == "docs/quickstart.md"), "{pages:?}");
     for page in pages {
         assert!(
             !ignored.lines().any(|left_out| page.starts_with(left_out)),

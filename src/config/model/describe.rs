@@ -4,17 +4,14 @@ use super::deployment::{Deployment, FailoverSettings};
 
 /// Returns a one-line summary of a deployment. It never includes an API key or the URL's query.
 pub(in crate::config) fn describe_deployment(deployment: &Deployment) -> String {
-    let Deployment { id, model, upstream, upstream_model, quotas, access, api_key, .. } = deployment;
+    let Deployment { id, model, upstream, upstream_model, access, api_key, .. } = deployment;
     let host = upstream.authority().map_or("", |authority| authority.as_str());
     let address = format!("{}://{host}{}", upstream.scheme_str().unwrap_or_default(), upstream.path());
     let provider = access.provider.as_ref().map(|provider| format!(" ({provider})")).unwrap_or_default();
     let name = upstream_model.as_ref().map(|name| format!(" as {name}")).unwrap_or_default();
 
-    let limits = quotas.iter().filter(|quota| quota.amount() < crate::Quota::MAX_AMOUNT).map(ToString::to_string);
-    let limits = limits.chain(deployment.max_parallel_requests.map(describe_slots));
-    let limits: Vec<String> = limits.chain(deployment.dollars.describe_budgets(id)).collect();
+    let limits = deployment.describe_limits();
     let price = deployment.dollars.describe_price();
-    let limits = if limits.is_empty() { "no limit".to_owned() } else { limits.join(", ") };
 
     let key = match (&access.token, &access.aws, api_key) {
         (Some(source), ..) => format!(", {source}"),
@@ -38,6 +35,17 @@ pub(in crate::config) fn describe_deployment(deployment: &Deployment) -> String 
     let guarantees = deployment.classes.guarantees();
     let guarantees: String = guarantees.map(|(class, percent)| format!(", {percent}% guaranteed to {class}")).collect();
     format!("  {model}: {address}{provider}{name}{key}, {limits}{guarantees}{weight}{price}{failover} [{id}]")
+}
+
+impl Deployment {
+    /// Returns the deployment's rate limits, slots and budgets, separated by commas.
+    pub(crate) fn describe_limits(&self) -> String {
+        let quotas = self.quotas.iter().filter(|quota| quota.amount() < crate::Quota::MAX_AMOUNT);
+        let mut limits: Vec<String> = quotas.map(ToString::to_string).collect();
+        limits.extend(self.max_parallel_requests.map(describe_slots));
+        limits.extend(self.dollars.describe_budgets(&self.id));
+        if limits.is_empty() { "no limit".to_owned() } else { limits.join(", ") }
+    }
 }
 
 pub(in crate::config) fn describe_slots(limit: u32) -> String {

@@ -117,6 +117,19 @@ impl Callers {
         of_keys.chain(of_issuers).cloned().chain(of_rules.flatten().filter(|team| !team.ends_with('*'))).collect()
     }
 
+    /// Returns a line for each rule with enforced limits on tokens or requests, and one for all keys with their own.
+    pub(crate) fn describe_quotas(&self) -> Vec<String> {
+        let line = |rule: &PerCallerRule| {
+            let is_enforced = |quota: &&Quota| rule.observed.iter().all(|observed| !observed.quotas.contains(quota));
+            let quotas: Vec<String> = rule.quotas.iter().filter(is_enforced).map(|quota| quota.readable()).collect();
+            (!quotas.is_empty()).then(|| rule.describe(&quotas.join(", ")))
+        };
+
+        let keys = self.keys.values().filter(|key| !key.quotas.is_empty()).count();
+        let keys = (keys > 0).then(|| format!("  keys with their own limits on tokens or requests: {keys}"));
+        self.rules.iter().filter_map(line).chain(keys).collect()
+    }
+
     /// Returns a line for each rule with enforced dollar limits, and one for all keys with their own.
     pub(crate) fn describe_budgets(&self) -> Vec<String> {
         let line = |rule: &PerCallerRule| {

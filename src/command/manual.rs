@@ -1,0 +1,86 @@
+//! The pages of the manual that `quotum help` prints. They are embedded, because `docs/` is not installed with the binary.
+
+/// Pairs each name with the text of its Markdown file.
+macro_rules! pages {
+    ($($name:literal),* $(,)?) => {
+        &[$(($name, include_str!(concat!("../../docs/", $name, ".md")))),*]
+    };
+}
+
+const PAGES: &[(&str, &str)] = pages![
+    "quickstart",
+    "install",
+    "production",
+    "faq",
+    "choosing",
+    "how-it-works",
+    "guarantees",
+    "gateway",
+    "sidecar",
+    "litellm",
+    "envoy",
+    "python",
+    "embedding",
+    "kubernetes",
+    "without-kubernetes",
+    "several-clusters",
+    "caller-limits",
+    "budgets",
+    "batch-jobs",
+    "dry-run",
+    "jwt",
+    "providers",
+    "self-hosted",
+    "coding-agents",
+    "routing",
+    "verifying",
+    "operating",
+    "alerts",
+    "troubleshooting",
+    "upgrading",
+    "usage-records",
+    "configuration",
+    "callers-file",
+    "cli",
+    "http-api",
+    "metrics",
+    "failures",
+    "guarantees-reference",
+    "charging",
+    "upstreams",
+    "record-format",
+    "litellm-config",
+    "litellm-reference",
+    "sidecar-reference",
+    "python-reference",
+    "envoy-settings",
+    "rivals",
+    "tested",
+    "older-versions",
+    "glossary",
+];
+
+/// Names that earlier releases accepted, each with the page that has its text.
+const FORMER_NAMES: [(&str, &str); 9] = [
+    ("api-keys", "caller-limits"),
+    ("concurrency", "caller-limits"),
+    ("cloud-identity", "providers"),
+    ("native-apis", "providers"),
+    ("networks", "providers"),
+    ("performance", "choosing"),
+    ("with-and-without", "choosing"),
+    ("python-frameworks", "python"),
+    ("usage-reports", "usage-records"),
+];
+
+/// Returns the text of a page.
+pub(crate) fn page(name: &str) -> Option<&'static str> {
+    let renamed = FORMER_NAMES.iter().find(|(former, _)| *former == name);
+    let name = renamed.map_or(name, |(_, current)| current);
+    PAGES.iter().find(|(known, _)| *known == name).map(|(_, text)| *text)
+}
+
+/// Returns the names of all pages, separated by commas.
+pub(crate) fn names() -> String {
+    PAGES.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", ")
+}
