@@ -24,7 +24,6 @@ from pathlib import Path
 GUIDES = {
     "gateway": ["Run it on one machine"],
     "envoy": ["Getting started"],
-    "api-keys": ["Create a key"],
     "batch-jobs": ["With the proxy"],
     "budgets": [
         "Give each user a monthly budget",
@@ -32,15 +31,11 @@ GUIDES = {
         "Tiers, premium models and raises",
         "Share a budget between deployments",
     ],
-    "caller-limits": ["Give one team its own limit"],
-    "cloud-identity": ["Use the pod's identity"],
+    "caller-limits": ["Give one team its own limit", "Create a key", "Limit the requests in flight"],
     "coding-agents": ["Set up the proxy"],
-    "concurrency": ["Limit the requests in flight"],
     "dry-run": ["Observe a limit"],
     "jwt": ["Try it with your own token"],
-    "native-apis": ["Limit a Gemini model"],
-    "networks": ["Reach an upstream"],
-    "providers": ["Connect your accounts"],
+    "providers": ["Connect your accounts", "Limit a Gemini model", "Use the pod's identity", "Reach an upstream"],
     "routing": ["Failover"],
     "usage-records": ["Enable records", "Report usage by team", "Choose a limit"],
 }
