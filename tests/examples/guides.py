@@ -31,7 +31,12 @@ GUIDES = {
         "Tiers, premium models and raises",
         "Share a budget between deployments",
     ],
-    "caller-limits": ["Give one team its own limit", "Create a key", "Limit the requests in flight"],
+    "caller-limits": [
+        "Set up the example",
+        "Give one team its own limit",
+        "Create a key",
+        "Limit the requests in flight",
+    ],
     "coding-agents": ["Set up the proxy"],
     "dry-run": ["Observe a limit"],
     "jwt": ["Try it with your own token"],
