@@ -28,7 +28,16 @@ additional-css = ["wide.css"]
 print = { enable = false }
 fold = { enable = true }
 playground = { runnable = false }
-search = { use-boolean-and = true, chapter = { "docs/decisions" = { enable = false }, "docs/internals" = { enable = false } } }
+
+[output.html.search]
+use-boolean-and = true
+
+# These pages mention nearly every term, and would push the guides down in the results.
+[output.html.search.chapter]
+"CHANGELOG.md" = { enable = false }
+"docs/older-versions.md" = { enable = false }
+"docs/decisions" = { enable = false }
+"docs/internals" = { enable = false }
 """
 STYLE = """
 :root { --content-max-width: 1080px; }
@@ -40,8 +49,8 @@ table td, table thead th { padding: 4px 10px; text-align: left; }
 
 
 def linked_files() -> list[Path]:
-    """Returns every file that links lead to from the README."""
-    found = [ROOT / "README.md"]
+    """Returns every file that links lead to from the README, the contents and the changelog."""
+    found = [ROOT / "README.md", CONTENTS, ROOT / "CHANGELOG.md"]
     for path in found:
         if path.suffix == ".md":
             for target in ((path.parent / link).resolve() for link in LINK.findall(path.read_text())):
@@ -52,7 +61,9 @@ def linked_files() -> list[Path]:
 
 def summary(files: list[Path]) -> str:
     """Returns the manual's contents, followed by the other pages in a folded list."""
-    text = CONTENTS.read_text().replace("](", "](docs/").replace("\n", "\n\n[Overview](README.md)\n", 1)
+    # The book's root is the repository's, and mdBook does not resolve `..` in a chapter's path.
+    text = CONTENTS.read_text().replace("](", "](docs/").replace("](docs/../", "](")
+    text = text.replace("\n", "\n\n[Overview](README.md)\n", 1)
     text += "- [Architecture and more](ARCHITECTURE.md)\n"
     for page in sorted(files, key=lambda path: ("decisions" in path.parts, path)):
         name = page.relative_to(ROOT)
