@@ -47,7 +47,7 @@ data:
     ,\n   \"datasource\": {\n    \"type\": \"prometheus\",\n    \"uid\": \"${datasource}\"\n   },\n   \"gridPos\": {\n    \"h\": 8,\n    \"w\": 12,\n    \"x\": 0,\n    \"y\": 100\n   },\n   \"fieldConfig\": {\n    \"defaults\": {\n     \"unit\": \"s\",\n     \"min\": 0\n    },\n    \"overrides\": []\n   },\n   \"options\": {\n    \"legend\": {\n     \"displayMode\": \"list\",\n     \"placement\": \"bottom\"\n    },\n    \"tooltip\": {\n     \"mode\": \"multi\"\n    }\n   },\n   \"targets\": [\n    {\n     \"refId\": \"A\",\n     \"expr\": \"max by (pod) (quotum_staleness_seconds{namespace=~\\\"$namespace\\\"})\",\n     \"legendFormat\": \"{{pod}}, stalest peer\"\n    }\n   ]\n  },\n  {\n   \"id\": 7,\n   \"title\": \"Clock skew\",\n   \"description\": \"A peer's clock minus the pod's own. Limits are guaranteed up to 2 s. A pod that is further off takes no share.\",\n   \"type\": \"timeseries\",\n   \"datasource\": {\n    \"type\": \"prometheus\",\n    \"uid\": \"${datasource}\"\n   },\n\
     \   \"gridPos\": {\n    \"h\": 8,\n    \"w\": 12,\n    \"x\": 12,\n    \"y\": 100\n   },\n   \"fieldConfig\": {\n    \"defaults\": {\n     \"unit\": \"s\"\n    },\n    \"overrides\": []\n   },\n   \"options\": {\n    \"legend\": {\n     \"displayMode\": \"list\",\n     \"placement\": \"bottom\"\n    },\n    \"tooltip\": {\n     \"mode\": \"multi\"\n    }\n   },\n   \"targets\": [\n    {\n     \"refId\": \"A\",\n     \"expr\": \"max by (pod) (quotum_clock_skew_seconds{namespace=~\\\"$namespace\\\"})\",\n     \"legendFormat\": \"{{pod}} max\"\n    },\n    {\n     \"refId\": \"B\",\n     \"expr\": \"min by (pod) (quotum_clock_skew_seconds{namespace=~\\\"$namespace\\\"})\",\n     \"legendFormat\": \"{{pod}} min\"\n    }\n   ]\n  },\n  {\n   \"id\": 9,\n   \"title\": \"Blocked pods\",\n   \"description\": \"1 for each replica that prevents a pod from getting its share. Run quotum status to see the reason and the fix.\",\n   \"type\": \"timeseries\",\n   \"datasource\": {\n    \"type\": \"\
     prometheus\",\n    \"uid\": \"${datasource}\"\n   },\n   \"gridPos\": {\n    \"h\": 8,\n    \"w\": 12,\n    \"x\": 0,\n    \"y\": 108\n   },\n   \"fieldConfig\": {\n    \"defaults\": {\n     \"unit\": \"short\",\n     \"min\": 0\n    },\n    \"overrides\": []\n   },\n   \"options\": {\n    \"legend\": {\n     \"displayMode\": \"list\",\n     \"placement\": \"bottom\"\n    },\n    \"tooltip\": {\n     \"mode\": \"multi\"\n    }\n   },\n   \"targets\": [\n    {\n     \"refId\": \"A\",\n     \"expr\": \"max by (pod, replica) (quotum_roster_blocked{namespace=~\\\"$namespace\\\"})\",\n     \"legendFormat\": \"{{pod}} waits for {{replica}}\"\n    },\n    {\n     \"refId\": \"B\",\n     \"expr\": \"max by (pod, peer_name) (quotum_budget_share_blocked{namespace=~\\\"$namespace\\\"}) > 0\",\n     \"legendFormat\": \"{{pod}} borrows budgets because of {{peer_name}}\"\n    }\n   ]\n  },\n  {\n   \"id\": 11,\n   \"title\": \"Dropped gossip\",\n   \"description\": \"Gossip datagrams dropped, by reason.\
-    \ See docs/operating.md, QuotumFramesRejected.\",\n   \"type\": \"timeseries\",\n   \"datasource\": {\n    \"type\": \"prometheus\",\n    \"uid\": \"${datasource}\"\n   },\n   \"gridPos\": {\n    \"h\": 8,\n    \"w\": 12,\n    \"x\": 12,\n    \"y\": 108\n   },\n   \"fieldConfig\": {\n    \"defaults\": {\n     \"unit\": \"short\",\n     \"min\": 0\n    },\n    \"overrides\": []\n   },\n   \"options\": {\n    \"legend\": {\n     \"displayMode\": \"list\",\n     \"placement\": \"bottom\"\n    },\n    \"tooltip\": {\n     \"mode\": \"multi\"\n    }\n   },\n   \"targets\": [\n    {\n     \"refId\": \"A\",\n     \"expr\": \"sum by (pod, reason) (rate(quotum_frames_rejected_total{namespace=~\\\"$namespace\\\"}[$__rate_interval])) > 0\",\n     \"legendFormat\": \"{{pod}} {{reason}}\"\n    }\n   ]\n  },\n  {\n   \"id\": 12,\n   \"title\": \"Estimates, configuration and discovery\",\n   \"description\": \"The median of |reserved - used| / reserved, responses without usage, limits that differ between\
+    \ See docs/alerts.md, QuotumFramesRejected.\",\n   \"type\": \"timeseries\",\n   \"datasource\": {\n    \"type\": \"prometheus\",\n    \"uid\": \"${datasource}\"\n   },\n   \"gridPos\": {\n    \"h\": 8,\n    \"w\": 12,\n    \"x\": 12,\n    \"y\": 108\n   },\n   \"fieldConfig\": {\n    \"defaults\": {\n     \"unit\": \"short\",\n     \"min\": 0\n    },\n    \"overrides\": []\n   },\n   \"options\": {\n    \"legend\": {\n     \"displayMode\": \"list\",\n     \"placement\": \"bottom\"\n    },\n    \"tooltip\": {\n     \"mode\": \"multi\"\n    }\n   },\n   \"targets\": [\n    {\n     \"refId\": \"A\",\n     \"expr\": \"sum by (pod, reason) (rate(quotum_frames_rejected_total{namespace=~\\\"$namespace\\\"}[$__rate_interval])) > 0\",\n     \"legendFormat\": \"{{pod}} {{reason}}\"\n    }\n   ]\n  },\n  {\n   \"id\": 12,\n   \"title\": \"Estimates, configuration and discovery\",\n   \"description\": \"The median of |reserved - used| / reserved, responses without usage, limits that differ between\
     \ pods, rejected configurations, and pods whose discovery fell back to DNS.\",\n   \"type\": \"timeseries\",\n   \"datasource\": {\n    \"type\": \"prometheus\",\n    \"uid\": \"${datasource}\"\n   },\n   \"gridPos\": {\n    \"h\": 8,\n    \"w\": 12,\n    \"x\": 0,\n    \"y\": 116\n   },\n   \"fieldConfig\": {\n    \"defaults\": {\n     \"unit\": \"short\",\n     \"min\": 0\n    },\n    \"overrides\": []\n   },\n   \"options\": {\n    \"legend\": {\n     \"displayMode\": \"list\",\n     \"placement\": \"bottom\"\n    },\n    \"tooltip\": {\n     \"mode\": \"multi\"\n    }\n   },\n   \"targets\": [\n    {\n     \"refId\": \"A\",\n     \"expr\": \"histogram_quantile(0.5, sum by (le, way) (rate(quotum_estimate_error_bucket{namespace=~\\\"$namespace\\\"}[$__rate_interval])))\",\n     \"legendFormat\": \"estimate {{way}} p50\"\n    },\n    {\n     \"refId\": \"B\",\n     \"expr\": \"sum by (reason) (rate(quotum_unreported_total{namespace=~\\\"$namespace\\\"}[$__rate_interval]))\",\n     \"\
     legendFormat\": \"unreported {{reason}}\"\n    },\n    {\n     \"refId\": \"C\",\n     \"expr\": \"max by (deployment) (quotum_config_mismatch{namespace=~\\\"$namespace\\\",deployment=~\\\"$deployment\\\"})\",\n     \"legendFormat\": \"mismatch {{deployment}}\"\n    },\n    {\n     \"refId\": \"D\",\n     \"expr\": \"max by (pod) (quotum_config_refused{namespace=~\\\"$namespace\\\"})\",\n     \"legendFormat\": \"rejected configuration {{pod}}\"\n    },\n    {\n     \"refId\": \"E\",\n     \"expr\": \"max by (pod) (quotum_discovery_fallback{namespace=~\\\"$namespace\\\"})\",\n     \"legendFormat\": \"discovery fell back {{pod}}\"\n    }\n   ]\n  },\n  {\n   \"id\": 34,\n   \"title\": \"Rejections below a limit\",\n   \"description\": \"Requests rejected while much of their limit was unavailable. The deployment is empty for callers' limits and budgets.\",\n   \"type\": \"timeseries\",\n   \"datasource\": {\n    \"type\": \"prometheus\",\n    \"uid\": \"${datasource}\"\n   },\n   \"gridPos\"\
     : {\n    \"h\": 8,\n    \"w\": 12,\n    \"x\": 12,\n    \"y\": 116\n   },\n   \"fieldConfig\": {\n    \"defaults\": {\n     \"unit\": \"reqps\",\n     \"min\": 0\n    },\n    \"overrides\": []\n   },\n   \"options\": {\n    \"legend\": {\n     \"displayMode\": \"list\",\n     \"placement\": \"bottom\"\n    },\n    \"tooltip\": {\n     \"mode\": \"multi\"\n    }\n   },\n   \"targets\": [\n    {\n     \"refId\": \"A\",\n     \"expr\": \"sum by (pod, deployment) (rate(quotum_refused_below_limit_total{namespace=~\\\"$namespace\\\"}[$__rate_interval]))\",\n     \"legendFormat\": \"{{pod}} {{deployment}}\"\n    }\n   ]\n  },\n  {\n   \"id\": 35,\n   \"title\": \"Memory\",\n   \"description\": \"Resident memory of each process, including any host application.\",\n   \"type\": \"timeseries\",\n   \"datasource\": {\n    \"type\": \"prometheus\",\n    \"uid\": \"${datasource}\"\n   },\n   \"gridPos\": {\n    \"h\": 8,\n    \"w\": 12,\n    \"x\": 0,\n    \"y\": 124\n   },\n   \"fieldConfig\": {\n\
@@ -321,7 +321,7 @@ spec:
     rules:
     - alert: QuotumPartitioned
       annotations:
-        description: The quota of those peers is unused, unless quotum_pods_reclaimed counts them. A removed pod is confirmed dead within absent_for (5 min), so suspect a network partition, a hung pod or a lost node. Run quotum status on both sides. See docs/operating.md, QuotumPartitioned.
+        description: The quota of those peers is unused, unless quotum_pods_reclaimed counts them. A removed pod is confirmed dead within absent_for (5 min), so suspect a network partition, a hung pod or a lost node. Run quotum status on both sides. See docs/alerts.md, QuotumPartitioned.
         summary: '{{ $labels.pod }} cannot reach {{ $value }} peers'
       expr: sum by (namespace, pod) (quotum_peers{reachable="false"}) > 0
       for: 6m
@@ -329,14 +329,14 @@ spec:
         severity: warning
     - alert: QuotumMutualTakeover
       annotations:
-        description: They have met again, but the provider may have got twice the limit meanwhile. Check the network between the pods, and run at least three of them. See docs/operating.md, QuotumMutualTakeover.
+        description: They have met again, but the provider may have got twice the limit meanwhile. Check the network between the pods, and run at least three of them. See docs/alerts.md, QuotumMutualTakeover.
         summary: '{{ $labels.pod }} and a peer each used the whole limit while they were separated'
       expr: sum by (namespace, pod) (increase(quotum_mutual_takeovers_total[10m])) > 0
       labels:
         severity: warning
     - alert: QuotumRosterBlocked
       annotations:
-        description: New pods are waiting for it, and can serve only with quota from their peers. Run quotum status on a blocked pod to see the reason and the fix. See docs/operating.md, QuotumRosterBlocked.
+        description: New pods are waiting for it, and can serve only with quota from their peers. Run quotum status on a blocked pod to see the reason and the fix. See docs/alerts.md, QuotumRosterBlocked.
         summary: '{{ $labels.replica }} prevents pods from getting their share'
       expr: max by (namespace, replica) (quotum_roster_blocked) > 0
       for: 2m
@@ -344,7 +344,7 @@ spec:
         severity: warning
     - alert: QuotumBudgetShareBlocked
       annotations:
-        description: It may have usage that the others lack. Requests are served while other pods have some to lend. See docs/operating.md, QuotumBudgetShareBlocked.
+        description: It may have usage that the others lack. Requests are served while other pods have some to lend. See docs/alerts.md, QuotumBudgetShareBlocked.
         summary: New pods can only borrow budgets, because {{ $labels.peer_name }} does not respond
       expr: max by (namespace, peer_name) (quotum_budget_share_blocked) > 0
       for: 2m
@@ -352,7 +352,7 @@ spec:
         severity: warning
     - alert: QuotumBlockedPodsFail
       annotations:
-        description: They keep rejecting requests below a limit, or no pod is ready. QuotumRosterBlocked or QuotumBudgetShareBlocked names the cause. See docs/operating.md, QuotumBlockedPodsFail.
+        description: They keep rejecting requests below a limit, or no pod is ready. QuotumRosterBlocked or QuotumBudgetShareBlocked names the cause. See docs/alerts.md, QuotumBlockedPodsFail.
         summary: '{{ $value }} pods have no share and fail to serve requests'
       expr: count by (namespace) ( max by (namespace, pod) (quotum_roster_blocked > 0 or quotum_budget_share_blocked > 0) and on (namespace, pod) (increase(quotum_refused_below_limit_total[2m]) > 0 or (quotum_ready unless on (namespace) quotum_ready == 1)))
       for: 150s
@@ -360,14 +360,14 @@ spec:
         severity: critical
     - alert: QuotumRejectsBelowLimit
       annotations:
-        description: Pods cannot get the unused quota. quotum_refused_below_limit_total shows the pods and the deployment. Run quotum status on one of them to see the reason. See docs/operating.md, QuotumRejectsBelowLimit.
+        description: Pods cannot get the unused quota. quotum_refused_below_limit_total shows the pods and the deployment. Run quotum status on one of them to see the reason. See docs/alerts.md, QuotumRejectsBelowLimit.
         summary: Requests are rejected although much of their limit is unused
       expr: sum by (namespace) ( (quotum_refused_below_limit_total and on (namespace, pod) time() - quotum_process_start_time_seconds < 120) or increase(quotum_refused_below_limit_total[2m])) >= 5
       labels:
         severity: warning
     - alert: QuotumClockSkew
       annotations:
-        description: Limits are guaranteed up to a difference of 2 s. A pod whose clock is further off takes no share. Check time synchronization on both nodes. See docs/operating.md, QuotumClockSkew.
+        description: Limits are guaranteed up to a difference of 2 s. A pod whose clock is further off takes no share. Check time synchronization on both nodes. See docs/alerts.md, QuotumClockSkew.
         summary: The clocks of {{ $labels.pod }} and {{ $labels.peer }} differ by {{ $value }} s
       expr: max by (namespace, pod, peer) (abs(quotum_clock_skew_seconds)) > 1
       for: 2m
@@ -375,7 +375,7 @@ spec:
         severity: warning
     - alert: QuotumConfigMismatch
       annotations:
-        description: Usage can reach the larger limit. A change normally reaches every pod within two minutes. Run quotum status to find pods that rejected the configuration. See docs/operating.md, QuotumConfigMismatch.
+        description: Usage can reach the larger limit. A change normally reaches every pod within two minutes. Run quotum status to find pods that rejected the configuration. See docs/alerts.md, QuotumConfigMismatch.
         summary: Pods have different limits for {{ $labels.deployment }}
       expr: max by (namespace, deployment) (quotum_config_mismatch) > 0
       for: 10m
@@ -383,7 +383,7 @@ spec:
         severity: warning
     - alert: QuotumRefusesWithBudgetLeft
       annotations:
-        description: Unreachable peers hold the remaining quota, new pods are blocked, or requests are large compared with a pod's share. Compare reachable and unreachable quota in the dashboard's Unused quota panel. See docs/operating.md, QuotumRefusesWithBudgetLeft.
+        description: Unreachable peers hold the remaining quota, new pods are blocked, or requests are large compared with a pod's share. Compare reachable and unreachable quota in the dashboard's Unused quota panel. See docs/alerts.md, QuotumRefusesWithBudgetLeft.
         summary: Requests for {{ $labels.deployment }} are rejected while 20% of its limit is unused
       expr: sum by (namespace, deployment) (rate(quotum_refused_total{reason=~"exhausted|unreachable"}[5m])) > (0.05 * sum by (namespace, deployment) (rate(quotum_admitted_total{unit="requests"}[5m])) or 0.05 + 0 * sum by (namespace, deployment) (rate(quotum_admitted_total[5m]))) and on (namespace, deployment) max by (namespace, deployment) (max_over_time((quotum_used / quotum_limit)[5m:15s])) < 0.8
       for: 5m
@@ -391,21 +391,21 @@ spec:
         severity: warning
     - alert: QuotumPeerCausesRejections
       annotations:
-        description: They needed its quota or its reply for a caller's limit, a budget or a slot. Check that pod for crashes, CPU throttling, a frozen volume and packet loss. See docs/operating.md, QuotumPeerCausesRejections.
+        description: They needed its quota or its reply for a caller's limit, a budget or a slot. Check that pod for crashes, CPU throttling, a frozen volume and packet loss. See docs/alerts.md, QuotumPeerCausesRejections.
         summary: Other pods rejected requests because {{ $labels.peer_name }} did not respond
       expr: sum by (namespace, peer_name) (increase(quotum_silent_peer_refused_total[10m])) > 0
       labels:
         severity: warning
     - alert: QuotumUncovered
       annotations:
-        description: Responses used more than they reserved, and no quota was left to cover the excess. Over ten minutes it came to more than 10% of the limit. If it continues, set reserve to bound. See docs/operating.md, QuotumUncovered.
+        description: Responses used more than they reserved, and no quota was left to cover the excess. Over ten minutes it came to more than 10% of the limit. If it continues, set reserve to bound. See docs/alerts.md, QuotumUncovered.
         summary: '{{ $labels.deployment }} exceeded its limit by {{ $value }} units'
       expr: sum by (namespace, deployment, unit, window) (increase(quotum_uncovered_total[10m])) > 0.1 * max by (namespace, deployment, unit, window) (quotum_limit)
       labels:
         severity: warning
     - alert: QuotumFramesRejected
       annotations:
-        description: The sender has a different gossip key, cluster name, release or clock, or is not part of the fleet. The action depends on the reason. See docs/operating.md, QuotumFramesRejected.
+        description: The sender has a different gossip key, cluster name, release or clock, or is not part of the fleet. The action depends on the reason. See docs/alerts.md, QuotumFramesRejected.
         summary: '{{ $labels.pod }} is dropping gossip (reason: {{ $labels.reason }})'
       expr: sum by (namespace, pod, reason) (rate(quotum_frames_rejected_total{reason=~"key|unsealed|seal|version|cluster|payload|fragment|old|early"}[5m])) > 0.1
       for: 5m
@@ -413,7 +413,7 @@ spec:
         severity: warning
     - alert: QuotumDiscoveryFellBack
       annotations:
-        description: Limits are still enforced, but a crashed pod is confirmed dead only after it has been missing from DNS for absent_for (5 min). Run quotum status to see when the failure began and why. See docs/operating.md, QuotumDiscoveryFellBack.
+        description: Limits are still enforced, but a crashed pod is confirmed dead only after it has been missing from DNS for absent_for (5 min). Run quotum status to see when the failure began and why. See docs/alerts.md, QuotumDiscoveryFellBack.
         summary: '{{ $labels.pod }} cannot use the Kubernetes API and discovers peers through DNS only'
       expr: max by (namespace, pod) (quotum_discovery_fallback) > 0
       for: 10m
@@ -421,7 +421,7 @@ spec:
         severity: warning
     - alert: QuotumSiteNotListed
       annotations:
-        description: That site is down or cut off, or its DNS fails. Meanwhile new pods join late, and its crashed pods are not confirmed dead by their absence. Run quotum status to see the cause. See docs/operating.md, QuotumSiteNotListed.
+        description: That site is down or cut off, or its DNS fails. Meanwhile new pods join late, and its crashed pods are not confirmed dead by their absence. Run quotum status to see the cause. See docs/alerts.md, QuotumSiteNotListed.
         summary: The name {{ $labels.name }} does not resolve, or lists no pod
       expr: min by (namespace, name) (quotum_discovery_name_pods) == 0
       for: 5m
@@ -429,7 +429,7 @@ spec:
         severity: warning
     - alert: QuotumBudgetNearlySpent
       annotations:
-        description: When it is spent, requests fail over or get 429 until the window ends. Run quotum budget to see what is left, and raise the amount if the spend is expected. See docs/operating.md, QuotumBudgetNearlySpent.
+        description: When it is spent, requests fail over or get 429 until the window ends. Run quotum budget to see what is left, and raise the amount if the spend is expected. See docs/alerts.md, QuotumBudgetNearlySpent.
         summary: '{{ $value }}% of the budget of {{ $labels.budget }} ({{ $labels.window }}) is spent'
       expr: round(100 * max by (namespace, budget, window) (quotum_budget_used_dollars / quotum_budget_limit_dollars), 0.1) >= 90
       for: 5m
@@ -437,7 +437,7 @@ spec:
         severity: warning
     - alert: QuotumCallerBudgetNearlySpent
       annotations:
-        description: The log event budget_nearly_spent names the caller. See docs/operating.md, QuotumCallerBudgetNearlySpent.
+        description: The log event budget_nearly_spent names the caller. See docs/alerts.md, QuotumCallerBudgetNearlySpent.
         summary: A {{ $labels.each }} has spent 80% of its budget
       expr: sum by (namespace, each) (increase(quotum_caller_budget_warnings_total[15m])) > 0
       for: 1m
@@ -445,7 +445,7 @@ spec:
         severity: warning
     - alert: QuotumTooManyCallers
       annotations:
-        description: At the maximum, new callers are rejected until the window ends. Raise node.max_callers. See docs/operating.md, QuotumTooManyCallers.
+        description: At the maximum, new callers are rejected until the window ends. Raise node.max_callers. See docs/alerts.md, QuotumTooManyCallers.
         summary: The limit for each {{ $labels.each }} tracks over 90% of the maximum number of callers
       expr: max by (namespace, each) (quotum_callers_fill_ratio) >= 0.9
       for: 5m
@@ -453,7 +453,7 @@ spec:
         severity: warning
     - alert: QuotumIssuerFailing
       annotations:
-        description: Pods keep the last keys for one day, but a new pod rejects this issuer's JWTs. Run quotum status to see the cause. See docs/operating.md, QuotumIssuerFailing.
+        description: Pods keep the last keys for one day, but a new pod rejects this issuer's JWTs. Run quotum status to see the cause. See docs/alerts.md, QuotumIssuerFailing.
         summary: The signing keys of the JWT issuer {{ $labels.issuer }} cannot be fetched
       expr: max by (namespace, issuer) (quotum_issuer_failing) > 0
       for: 5m
@@ -461,7 +461,7 @@ spec:
         severity: warning
     - alert: QuotumUsageLogFailing
       annotations:
-        description: Limits are still enforced, but recent usage is lost if all pods stop. Run quotum status to see the cause, which is usually a full volume. See docs/operating.md, QuotumUsageLogFailing.
+        description: Limits are still enforced, but recent usage is lost if all pods stop. Run quotum status to see the cause, which is usually a full volume. See docs/alerts.md, QuotumUsageLogFailing.
         summary: '{{ $labels.pod }} cannot save usage to its state directory'
       expr: max by (namespace, pod) (quotum_usage_log_failing) > 0
       for: 2m
@@ -469,21 +469,21 @@ spec:
         severity: warning
     - alert: QuotumUsageRecordsDropped
       annotations:
-        description: Requests are not affected, but usage reports may be incomplete. Check the disk of proxy.usage_log, or the program that reads the pod's output. See docs/operating.md, QuotumUsageRecordsDropped.
+        description: Requests are not affected, but usage reports may be incomplete. Check the disk of proxy.usage_log, or the program that reads the pod's output. See docs/alerts.md, QuotumUsageRecordsDropped.
         summary: '{{ $labels.pod }} is losing usage records, or cannot write them'
       expr: max by (namespace, pod) (increase(quotum_usage_records_dropped_total[10m])) > 0 or max by (namespace, pod) (min_over_time(quotum_usage_records_failing[2m])) > 0
       labels:
         severity: warning
     - alert: QuotumUsageLogDamaged
       annotations:
-        description: The pod restored the intact records and rewrote the file. Usage was lost only if no other pod had it. Check the disk. See docs/operating.md, QuotumUsageLogDamaged.
+        description: The pod restored the intact records and rewrote the file. Usage was lost only if no other pod had it. Check the disk. See docs/alerts.md, QuotumUsageLogDamaged.
         summary: '{{ $labels.pod }} found its usage.log damaged at startup'
       expr: max by (namespace, pod) (quotum_usage_log_damaged_blocks_total) > 0 unless max by (namespace, pod) (quotum_usage_log_damaged_blocks_total offset 30m) > 0
       labels:
         severity: warning
     - alert: QuotumUpstreamFailing
       annotations:
-        description: The upstream returns 5xx, times out, is unreachable or rejects the API key. The dashboard's Upstreams panel shows which. See docs/operating.md, QuotumUpstreamFailing.
+        description: The upstream returns 5xx, times out, is unreachable or rejects the API key. The dashboard's Upstreams panel shows which. See docs/alerts.md, QuotumUpstreamFailing.
         summary: More than half of the requests to the upstream of {{ $labels.deployment }} fail
       expr: sum by (namespace, deployment) (rate(quotum_upstream_responses_total{outcome=~"denied|server_error|unusable|timeout|cut|unreachable"}[5m])) > (0.5 * sum by (namespace, deployment) (rate(quotum_upstream_responses_total[5m]))) > 0.01
       for: 5m
@@ -491,7 +491,7 @@ spec:
         severity: warning
     - alert: QuotumConfigRefused
       annotations:
-        description: The last valid version stays in effect. Run quotum status to see the file, line and field. See docs/operating.md, QuotumConfigRefused.
+        description: The last valid version stays in effect. Run quotum status to see the file, line and field. See docs/alerts.md, QuotumConfigRefused.
         summary: '{{ $labels.pod }} rejected a changed configuration file'
       expr: max by (namespace, pod) (quotum_config_refused) > 0
       labels:

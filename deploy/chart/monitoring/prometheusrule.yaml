@@ -1,4 +1,4 @@
-# docs/operating.md has a runbook for each alert.
+# docs/alerts.md has a runbook for each alert.
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
@@ -21,7 +21,7 @@ spec:
               The quota of those peers is unused, unless quotum_pods_reclaimed counts them. A removed pod is
               confirmed dead within absent_for (5 min), so suspect a network partition, a hung pod or a lost
               node. Run quotum status on both sides.
-              See docs/operating.md, QuotumPartitioned.
+              See docs/alerts.md, QuotumPartitioned.
         - alert: QuotumMutualTakeover
           expr: sum by (namespace, pod) (increase(quotum_mutual_takeovers_total[10m])) > 0
           labels:
@@ -31,7 +31,7 @@ spec:
             description: >-
               They have met again, but the provider may have got twice the limit meanwhile. Check the network
               between the pods, and run at least three of them.
-              See docs/operating.md, QuotumMutualTakeover.
+              See docs/alerts.md, QuotumMutualTakeover.
         - alert: QuotumRosterBlocked
           expr: max by (namespace, replica) (quotum_roster_blocked) > 0
           for: 2m
@@ -42,7 +42,7 @@ spec:
             description: >-
               New pods are waiting for it, and can serve only with quota from their peers. Run quotum status
               on a blocked pod to see the reason and the fix.
-              See docs/operating.md, QuotumRosterBlocked.
+              See docs/alerts.md, QuotumRosterBlocked.
         - alert: QuotumBudgetShareBlocked
           expr: max by (namespace, peer_name) (quotum_budget_share_blocked) > 0
           for: 2m
@@ -52,7 +52,7 @@ spec:
             summary: "New pods can only borrow budgets, because {{ $labels.peer_name }} does not respond"
             description: >-
               It may have usage that the others lack. Requests are served while other pods have some to lend.
-              See docs/operating.md, QuotumBudgetShareBlocked.
+              See docs/alerts.md, QuotumBudgetShareBlocked.
         - alert: QuotumBlockedPodsFail
           expr: >-
             count by (namespace) (
@@ -68,7 +68,7 @@ spec:
             description: >-
               They keep rejecting requests below a limit, or no pod is ready. QuotumRosterBlocked or
               QuotumBudgetShareBlocked names the cause.
-              See docs/operating.md, QuotumBlockedPodsFail.
+              See docs/alerts.md, QuotumBlockedPodsFail.
         - alert: QuotumRejectsBelowLimit
           # A new pod's whole count is recent, and increase() would miss the part before its first scrape.
           expr: >-
@@ -82,7 +82,7 @@ spec:
             description: >-
               Pods cannot get the unused quota. quotum_refused_below_limit_total shows the pods and the
               deployment. Run quotum status on one of them to see the reason.
-              See docs/operating.md, QuotumRejectsBelowLimit.
+              See docs/alerts.md, QuotumRejectsBelowLimit.
         - alert: QuotumClockSkew
           expr: max by (namespace, pod, peer) (abs(quotum_clock_skew_seconds)) > 1
           for: 2m
@@ -93,7 +93,7 @@ spec:
             description: >-
               Limits are guaranteed up to a difference of 2 s. A pod whose clock is further off takes no
               share. Check time synchronization on both nodes.
-              See docs/operating.md, QuotumClockSkew.
+              See docs/alerts.md, QuotumClockSkew.
         - alert: QuotumConfigMismatch
           expr: max by (namespace, deployment) (quotum_config_mismatch) > 0
           for: 10m
@@ -104,7 +104,7 @@ spec:
             description: >-
               Usage can reach the larger limit. A change normally reaches every pod within two minutes. Run
               quotum status to find pods that rejected the configuration.
-              See docs/operating.md, QuotumConfigMismatch.
+              See docs/alerts.md, QuotumConfigMismatch.
         - alert: QuotumRefusesWithBudgetLeft
           expr: >-
             sum by (namespace, deployment) (rate(quotum_refused_total{reason=~"exhausted|unreachable"}[5m]))
@@ -121,7 +121,7 @@ spec:
               Unreachable peers hold the remaining quota, new pods are blocked, or requests are large compared
               with a pod's share. Compare reachable and unreachable quota in the dashboard's Unused quota
               panel.
-              See docs/operating.md, QuotumRefusesWithBudgetLeft.
+              See docs/alerts.md, QuotumRefusesWithBudgetLeft.
         - alert: QuotumPeerCausesRejections
           expr: sum by (namespace, peer_name) (increase(quotum_silent_peer_refused_total[10m])) > 0
           labels:
@@ -131,7 +131,7 @@ spec:
             description: >-
               They needed its quota or its reply for a caller's limit, a budget or a slot. Check that pod for
               crashes, CPU throttling, a frozen volume and packet loss.
-              See docs/operating.md, QuotumPeerCausesRejections.
+              See docs/alerts.md, QuotumPeerCausesRejections.
         - alert: QuotumUncovered
           expr: >-
             sum by (namespace, deployment, unit, window) (increase(quotum_uncovered_total[10m]))
@@ -143,7 +143,7 @@ spec:
             description: >-
               Responses used more than they reserved, and no quota was left to cover the excess. Over ten
               minutes it came to more than 10% of the limit. If it continues, set reserve to bound.
-              See docs/operating.md, QuotumUncovered.
+              See docs/alerts.md, QuotumUncovered.
         - alert: QuotumFramesRejected
           expr: >-
             sum by (namespace, pod, reason)
@@ -156,7 +156,7 @@ spec:
             description: >-
               The sender has a different gossip key, cluster name, release or clock, or is not part of the
               fleet. The action depends on the reason.
-              See docs/operating.md, QuotumFramesRejected.
+              See docs/alerts.md, QuotumFramesRejected.
         - alert: QuotumDiscoveryFellBack
           expr: max by (namespace, pod) (quotum_discovery_fallback) > 0
           for: 10m
@@ -167,7 +167,7 @@ spec:
             description: >-
               Limits are still enforced, but a crashed pod is confirmed dead only after it has been missing
               from DNS for absent_for (5 min). Run quotum status to see when the failure began and why.
-              See docs/operating.md, QuotumDiscoveryFellBack.
+              See docs/alerts.md, QuotumDiscoveryFellBack.
         - alert: QuotumSiteNotListed
           expr: min by (namespace, name) (quotum_discovery_name_pods) == 0
           for: 5m
@@ -178,7 +178,7 @@ spec:
             description: >-
               That site is down or cut off, or its DNS fails. Meanwhile new pods join late, and its crashed pods
               are not confirmed dead by their absence. Run quotum status to see the cause.
-              See docs/operating.md, QuotumSiteNotListed.
+              See docs/alerts.md, QuotumSiteNotListed.
         - alert: QuotumBudgetNearlySpent
           expr: >-
             round(100 * max by (namespace, budget, window) (quotum_budget_used_dollars / quotum_budget_limit_dollars), 0.1)
@@ -191,7 +191,7 @@ spec:
             description: >-
               When it is spent, requests fail over or get 429 until the window ends. Run quotum budget to see
               what is left, and raise the amount if the spend is expected.
-              See docs/operating.md, QuotumBudgetNearlySpent.
+              See docs/alerts.md, QuotumBudgetNearlySpent.
         - alert: QuotumCallerBudgetNearlySpent
           expr: sum by (namespace, each) (increase(quotum_caller_budget_warnings_total[15m])) > 0
           for: 1m
@@ -200,7 +200,7 @@ spec:
           annotations:
             summary: "A {{ $labels.each }} has spent 80% of its budget"
             description: >-
-              The log event budget_nearly_spent names the caller. See docs/operating.md, QuotumCallerBudgetNearlySpent.
+              The log event budget_nearly_spent names the caller. See docs/alerts.md, QuotumCallerBudgetNearlySpent.
         - alert: QuotumTooManyCallers
           expr: max by (namespace, each) (quotum_callers_fill_ratio) >= 0.9
           for: 5m
@@ -210,7 +210,7 @@ spec:
             summary: "The limit for each {{ $labels.each }} tracks over 90% of the maximum number of callers"
             description: >-
               At the maximum, new callers are rejected until the window ends. Raise node.max_callers.
-              See docs/operating.md, QuotumTooManyCallers.
+              See docs/alerts.md, QuotumTooManyCallers.
         - alert: QuotumIssuerFailing
           expr: max by (namespace, issuer) (quotum_issuer_failing) > 0
           for: 5m
@@ -221,7 +221,7 @@ spec:
             description: >-
               Pods keep the last keys for one day, but a new pod rejects this issuer's JWTs. Run quotum status
               to see the cause.
-              See docs/operating.md, QuotumIssuerFailing.
+              See docs/alerts.md, QuotumIssuerFailing.
         - alert: QuotumUsageLogFailing
           expr: max by (namespace, pod) (quotum_usage_log_failing) > 0
           for: 2m
@@ -232,7 +232,7 @@ spec:
             description: >-
               Limits are still enforced, but recent usage is lost if all pods stop. Run quotum status to
               see the cause, which is usually a full volume.
-              See docs/operating.md, QuotumUsageLogFailing.
+              See docs/alerts.md, QuotumUsageLogFailing.
         - alert: QuotumUsageRecordsDropped
           expr: >-
             max by (namespace, pod) (increase(quotum_usage_records_dropped_total[10m])) > 0
@@ -244,7 +244,7 @@ spec:
             description: >-
               Requests are not affected, but usage reports may be incomplete. Check the disk of
               proxy.usage_log, or the program that reads the pod's output.
-              See docs/operating.md, QuotumUsageRecordsDropped.
+              See docs/alerts.md, QuotumUsageRecordsDropped.
         - alert: QuotumUsageLogDamaged
           expr: >-
             max by (namespace, pod) (quotum_usage_log_damaged_blocks_total) > 0
@@ -256,7 +256,7 @@ spec:
             description: >-
               The pod restored the intact records and rewrote the file. Usage was lost only if no other
               pod had it. Check the disk.
-              See docs/operating.md, QuotumUsageLogDamaged.
+              See docs/alerts.md, QuotumUsageLogDamaged.
         - alert: QuotumUpstreamFailing
           expr: >-
             sum by (namespace, deployment)
@@ -270,7 +270,7 @@ spec:
             description: >-
               The upstream returns 5xx, times out, is unreachable or rejects the API key. The dashboard's
               Upstreams panel shows which.
-              See docs/operating.md, QuotumUpstreamFailing.
+              See docs/alerts.md, QuotumUpstreamFailing.
         - alert: QuotumConfigRefused
           expr: max by (namespace, pod) (quotum_config_refused) > 0
           labels:
@@ -279,4 +279,4 @@ spec:
             summary: "{{ $labels.pod }} rejected a changed configuration file"
             description: >-
               The last valid version stays in effect. Run quotum status to see the file, line and field.
-              See docs/operating.md, QuotumConfigRefused.
+              See docs/alerts.md, QuotumConfigRefused.

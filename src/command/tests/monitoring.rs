@@ -249,13 +249,13 @@ fn metrics_page_lists_exactly_the_log_events() {
 
 #[test]
 fn every_alert_has_a_runbook() {
-    let guide = fs::read_to_string(deploy().join("../docs/operating.md")).unwrap();
+    let guide = fs::read_to_string(deploy().join("../docs/alerts.md")).unwrap();
     let rules = documents(&read("chart/monitoring/prometheusrule.yaml")).remove(0);
     let rules = rules["spec"]["groups"][0]["rules"].as_array().unwrap();
     assert!(rules.len() >= 5);
     for rule in rules {
         let alert = rule["alert"].as_str().unwrap();
         assert!(guide.contains(&format!("### {alert}\n")), "{alert} has no section");
-        assert!(rule["annotations"]["description"].as_str().unwrap().contains(&format!("docs/operating.md, {alert}")));
+        assert!(rule["annotations"]["description"].as_str().unwrap().contains(&format!("docs/alerts.md, {alert}")));
     }
 }
