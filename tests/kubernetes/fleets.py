@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Literal
 
 import guide_steps
-from guide_shell import GuideShell, pushed_image
+from guide_shell import GuideShell, pushed_image, section_blocks
 from images import CHECKOUT, HERE
 from namespace import Namespace
 from shell import Failure, run, wait_for
@@ -316,7 +316,7 @@ class Sidecar(LiteLLM):
         self.kustomize({"resources": ["app.yaml"]}, self.container(), self.pod())
 
         (self.folder / "quotum.yaml").write_text(self.config_of("sidecar"))
-        GuideShell(self.namespace).run(guide_steps.blocks("sidecar", "console")[0])
+        GuideShell(self.namespace).run(section_blocks("sidecar", "Add the sidecar", "console")[0])
 
 
 class BareSidecar(Fleet):
