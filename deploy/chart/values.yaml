@@ -32,7 +32,7 @@ preset: "" # whole_limit | never_exceed
 
 gossip:
   cluster: quotum
-  # Which of a lost pod's shares the other pods use: docs/operating.md. It overrides config and the preset.
+  # Which of a lost pod's shares the other pods use: docs/failures.md. It overrides config and the preset.
   lostPods: "" # keep | reclaim | failover
   # Releases in other clusters that share the limits with this one: docs/several-clusters.md. All need the same gossip
   # key, gossip.cluster, preset, gossip.lostPods and limits, and discovery: dns. A changed seed replaces the pods.
@@ -133,7 +133,7 @@ embedded:
   # With discovery: kubernetes, your pods' service account. Default: the chart creates one, named after the release.
   serviceAccountName: ""
 
-# For a cloud identity instead of upstream keys: docs/cloud-identity.md. Not used with embedded.enabled.
+# For a cloud identity instead of upstream keys: docs/providers.md. Not used with embedded.enabled.
 serviceAccount:
   existing: "" # The name of a service account to use instead of creating one.
   annotations: {}

@@ -2,7 +2,7 @@
 //!
 //! The bound depends only on which replica was given which limits and when, never on what replicas report. Invariant:
 //! an interval may admit as much as the most generous limit that can be in force during it. The sum of the limits is
-//! allowed only if replicas also join or leave while others enforce a different window length (docs/guarantees.md,
+//! allowed only if replicas also join or leave while others enforce a different window length (docs/guarantees-reference.md,
 //! "While limits change").
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -566,7 +566,7 @@ impl Oracle {
             });
         }
 
-        // Usage may exceed the limit by at most what requests used above their reservations (docs/guarantees.md).
+        // Usage may exceed the limit by at most what requests used above their reservations (docs/guarantees-reference.md).
         if count.reserved + count.excess - limit > count.excess + allowed {
             self.violated(at, "actual usage", || {
                 format!("{} {unit} used in window {window}, limit {limit}", count.reserved + count.excess)

@@ -1,4 +1,4 @@
-"""Real clients of Gemini's and Bedrock's APIs, set up as in docs/native-apis.md, against three pods and the stub."""
+"""Real clients of Gemini's and Bedrock's APIs, set up as in docs/providers.md, against three pods and the stub."""
 
 import contextlib
 import json

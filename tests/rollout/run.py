@@ -154,7 +154,7 @@ class Rollout:
             for pod in limit.pods:
                 threading.Thread(target=self.client, args=(limit, pod), daemon=True).start()
         for limit in OF_DEPLOYMENTS + OF_CALLERS:
-            # After all pods have restarted, callers lose the rest of their minute (docs/guarantees.md).
+            # After all pods have restarted, callers lose the rest of their minute (docs/failures.md).
             if limit.name != "minute" or len(pods) == 1:
                 until(f"{limit.name} is fully used after: {title}", partial(self.is_used, limit, since))
             if "limits" in limit.settings:

@@ -231,7 +231,7 @@ impl Report {
             row(&mut text, "limiter decision p50 / p99", &|run| {
                 format!("{} / {} ns", run.decision_p50_ns, run.decision_p99_ns)
             });
-            "The added latency includes that queueing. For the overhead, run: quotum help performance"
+            "The added latency includes that queueing. For the overhead, run: quotum help choosing"
         } else {
             "This build is not optimised, so it shows no timings. For those, run: cargo run --release -- demo"
         };

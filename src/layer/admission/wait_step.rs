@@ -1,5 +1,5 @@
 //! The next step of a request's wait for its caller's limits or at one candidate, as a pure function.
-//! docs/how-it-works.md states it for users.
+//! docs/charging.md states it for users.
 
 use std::time::Duration;
 
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
     use crate::layer::admission::choose::{BURST_WAIT, WAIT};
 
-    /// The rows are those of "What a request waits for" in docs/how-it-works.md.
+    /// The rows are those of "What a request waits for" in docs/charging.md.
     #[test]
     fn each_obstacle_has_its_documented_wait() {
         let soon = Duration::from_secs(1);

@@ -181,7 +181,7 @@ fn change_to_or_from_sliding_or_bucket_admits_at_most_the_larger_limit() {
 }
 
 /// If the window length is changed by restarting pods instead of reloading, old and new pods can together admit more
-/// than either limit. docs/guarantees.md allows up to their sum.
+/// than either limit. docs/guarantees-reference.md allows up to their sum.
 #[test]
 fn length_change_by_restarts_can_admit_both_limits() {
     let mut fleet = Fleet::joined(minute(LIMIT), START + 1_000, 2);

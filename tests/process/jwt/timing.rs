@@ -1,4 +1,4 @@
-//! The cost of a JWT, compared with an API key. docs/jwt.md has the command.
+//! The cost of a JWT, compared with an API key. docs/internals/measurements.md has the command.
 
 use serde_json::json;
 

@@ -1,4 +1,4 @@
-//! The cost of a usage record. docs/usage-records.md has the command.
+//! The cost of a usage record. docs/internals/measurements.md has the command.
 
 use crate::harness::timing::{ROUNDS, time};
 use crate::harness::{Folder, Pod};

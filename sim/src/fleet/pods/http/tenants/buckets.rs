@@ -1,4 +1,4 @@
-//! Bounds on the level of a deployment's bucket, by docs/guarantees.md. Times are in ms.
+//! Bounds on the level of a deployment's bucket, by docs/guarantees-reference.md. Times are in ms.
 
 use std::time::Duration;
 

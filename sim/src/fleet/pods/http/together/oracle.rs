@@ -1,4 +1,4 @@
-//! The checks of the `together` scenario. Each allowance is a row of docs/guarantees.md.
+//! The checks of the `together` scenario. Each allowance is a row of docs/failures.md.
 
 use std::collections::BTreeSet;
 
