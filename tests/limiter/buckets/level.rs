@@ -181,3 +181,17 @@ fn stored_tokens_are_shown_before_the_first_request() {
     }
     std::fs::remove_dir_all(folder).unwrap();
 }
+
+#[test]
+fn small_request_leaves_the_bucket_full_after_the_next_refill() {
+    for ticks_before in 0..10 {
+        let mut fleet = full_fleet(3, |_| {});
+        fleet.run(ticks_before);
+        acquire(&mut fleet, 1, 10).unwrap().settle(10);
+
+        fleet.run(20);
+
+        let shown = Vec::from_iter(fleet.pods.iter().map(|pod| pod.handle.standings()[0].available()));
+        assert_eq!(shown, [7_000; 3], "after {ticks_before} ticks");
+    }
+}

@@ -34,8 +34,18 @@ impl Deployments {
         // A peer carries nothing into a slice that it opens early or late, so its first row lacks its savings.
         let is_outside = now < slice.start() || (slice.end() <= now && !fleet.roster.is_too_early(slice));
         let lacks_savings = is_outside && row.version <= 1 && row.reserved == 0 && row.given.is_empty();
+        // The balance of an ended slice falls when the peer transfers it, or carries it into the next slice. The second
+        // loses no tokens, and the peer sends no row of the next slice if its part of the bucket is then full.
+        let is_known = |(to, total): &(ReplicaId, u64)| {
+            let mut known = account.given_by(actor);
+            *total == 0 || known.any(|(peer, known)| self.actors.id_of(peer) == *to && known >= *total)
+        };
+        let has_fallen = previous.is_some_and(|previous| row.spendable < previous.spendable);
+        let is_carried_over = slice.end() <= now && has_fallen && row.given.iter().all(is_known);
+
         // A repeated or outdated row must not replace a newer balance.
-        if lacks_savings || previous.is_some_and(|previous| u64::from(previous.version) >= row.version) {
+        let is_outdated = previous.is_some_and(|previous| u64::from(previous.version) >= row.version);
+        if lacks_savings || is_carried_over || is_outdated {
             return;
         }
 
