@@ -27,8 +27,8 @@ const SHARE_TIMEOUT: Duration = Duration::from_secs(15);
 const WAITING: &str = "Waiting for the pods' first window to start. With `preset: never_exceed` or `first_window: wait`, \
                        new pods spend nothing of a window that is already running.";
 
-const STILL_WAITING: &str =
-    "Not every pod has its share of the limits yet, so requests can get 429. `quotum status` shows when that ends.";
+const STILL_WAITING: &str = "Not every pod has its share of the limits yet. Until a limit's next window starts, its \
+                             requests can get 429, which says when to retry.";
 
 /// The default admin address of `quotum status`.
 const ADMIN: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 9090);

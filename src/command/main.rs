@@ -46,7 +46,8 @@ const NO_PORT: u8 = 69;
 /// Enforces shared LLM token limits across a fleet of proxy pods, without a central store.
 #[derive(Debug, Parser)]
 #[command(name = "quotum", version = server::VERSION, arg_required_else_help = true, disable_help_subcommand = true)]
-#[command(after_help = "New to quotum? Run `quotum help quickstart` to try three pods on this machine.")]
+#[command(after_help = "New to quotum? Run `quotum help quickstart` to try three pods on this machine.\n\
+    `quotum help help` lists all pages of the manual.")]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -196,10 +197,10 @@ Exit codes: 0 valid; 64 invalid flags or configuration; 69 the only problem is a
 
     pub(crate) const BUDGET: &str = "\
 Examples:
-  quotum budget                                        List budgets, and the callers closest to their limits
-  quotum budget user=alice                             Show one caller
-  quotum budget user=alice --unit usd --subtract 12.50 Refund part of the caller's usage
-  quotum budget --deployment openai --reset            Count the budget's current window from zero
+  quotum budget                                          List budgets, and the callers closest to their limits
+  quotum budget user=alice                               Show one caller
+  quotum budget user=alice --unit usd --subtract 12.50   Refund part of the caller's usage
+  quotum budget --deployment openai --reset              Count the budget's current window from zero
 
 A change applies to the current window, on all pods. Callers and changes need loopback or QUOTUM_ADMIN_KEY.
 

@@ -12,7 +12,7 @@ pub(super) fn warnings(name: &str, config: &Config) -> Vec<String> {
     for deployment in &config.deployments {
         if deployment.api_key.as_ref().is_some_and(|key| is_variable_name(key.reveal())) {
             warnings.push(format!(
-                "{name}: the api_key of `{}` looks like the name of an environment variable, but is sent as the key. \
+                "{name}: warning: the api_key of `{}` looks like the name of an environment variable, but is sent as the key. \
                  To read the variable, put os.environ/ before its name.",
                 deployment.model
             ));

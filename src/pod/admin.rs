@@ -24,7 +24,8 @@ use crate::ledger::Blocked;
 use crate::membership::unusable::Kind;
 use crate::poison::IgnorePoison;
 use crate::telemetry::{
-    self, AccountUsage, Class, HeldCaller, LearnedLimit, PodStatus, Telemetry, Traffic, UnmeteredOperation,
+    self, AccountUsage, Class, FailingUpstream, FailingUpstreams, HeldCaller, LearnedLimit, PodStatus, Telemetry,
+    Traffic, UnmeteredOperation,
 };
 use crate::{Handle, Limiter, Status};
 
@@ -216,8 +217,8 @@ pub fn status(pod: &dyn AdminPod) -> PodStatus {
     shown.credentials_failing = pod.telemetry().credential_states().summary();
     shown.issuers = pod.telemetry().issuers().list();
     shown.usage_log = limiter.usage_log();
-    shown.upstreams = pod.telemetry().failing().list();
-    shown.rejecting_upstreams = pod.telemetry().rejecting().list();
+    shown.upstreams = of_configured_deployments(pod.telemetry().failing(), &limiter);
+    shown.rejecting_upstreams = of_configured_deployments(pod.telemetry().rejecting(), &limiter);
     shown.failing_lookups =
         pod.telemetry().failing_lookups.list(|[host, why], _| telemetry::FailingLookup { host, why });
     shown.unmetered = pod.telemetry().unmetered.list(|[deployment, path], responses| UnmeteredOperation {
@@ -237,6 +238,14 @@ pub fn status(pod: &dyn AdminPod) -> PodStatus {
 
     pod.complete(&mut shown);
     shown
+}
+
+/// Returns the upstreams whose deployments still exist. Correcting a URL replaces a deployment that has no `id`, so no
+/// success would ever end the report of the old one.
+fn of_configured_deployments(upstreams: &FailingUpstreams, limiter: &Limiter) -> Vec<FailingUpstream> {
+    let mut upstreams = upstreams.list();
+    upstreams.retain(|upstream| limiter.handle(&upstream.deployment).is_ok());
+    upstreams
 }
 
 /// Adds the fields of each limit that the ledger's status does not have.

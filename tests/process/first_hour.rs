@@ -1,6 +1,6 @@
 //! Tests of what a new user sees first: the output at start-up, and the reports of common mistakes.
 
-use crate::harness::{Folder, LOOPBACK, Pod, output, quotum, status_code};
+use crate::harness::{Folder, LOOPBACK, Pod, output, quotum, status_code, until};
 
 const BODY: &str = r#"{"model": "gpt", "max_tokens": 900, "messages": [{"role": "user", "content": "hello"}]}"#;
 
@@ -56,10 +56,47 @@ fn success_ends_the_report_of_a_rejecting_upstream() {
     assert_eq!(pod.status()["rejecting_upstreams"][0]["status"], 400);
 
     assert_eq!(status_code(&pod.post_chat("", BODY)), 200);
-    crate::harness::until("the report has ended", || pod.status().get("rejecting_upstreams").is_none());
+    until("the report has ended", || pod.status().get("rejecting_upstreams").is_none());
 
     reject(4);
     assert!(pod.status().get("rejecting_upstreams").is_none(), "the count starts again");
+}
+
+#[test]
+fn corrected_url_ends_the_reports_of_the_old_deployment() {
+    for (wrong, field) in [("STUB/wrong", "rejecting_upstreams"), ("127.0.0.1:1/v1", "upstreams")] {
+        let folder = Folder::new();
+        let stub = Pod::start_stub(&folder);
+        let at = |address: &str| {
+            config(&format!("http://{}", address.replace("STUB", stub.addr("stub"))), "unlimited: true")
+        };
+        let file = folder.write("quotum.yaml", &at(wrong));
+        let pod = Pod::spawn(&folder, "pod", quotum(&["serve", &file]).envs(LOOPBACK));
+        for _ in 0..5 {
+            pod.post_chat("", BODY);
+        }
+        assert!(pod.status()[field][0].is_object(), "{field}");
+
+        pod.reload("quotum.yaml", &at("STUB/v1"));
+
+        until("the report has ended", || pod.status()[field][0].is_null());
+    }
+}
+
+#[test]
+fn excess_of_a_dry_run_is_not_reported_once_the_limit_is_enforced() {
+    let folder = Folder::new();
+    let limits = "limits: [{ unit: requests, amount: 1, window: 100d, at_once: true }]";
+    let (pod, stub) = pod_and_stub(&folder, "/v1", &format!("mode: observe, {limits}"));
+    for _ in 0..3 {
+        assert_eq!(status_code(&pod.post_chat("", BODY)), 200);
+    }
+    until("the excess is reported", || pod.status()["limits"][0]["excess"].is_object());
+
+    pod.reload("quotum.yaml", &config(&format!("http://{}/v1", stub.addr("stub")), limits));
+
+    until("the limit is enforced", || pod.status()["limits"][0]["mode"] == "strict");
+    assert!(pod.status()["limits"][0]["excess"].is_null());
 }
 
 #[test]

@@ -22,7 +22,7 @@ use quotum::{Limiter, server};
 use serde_json::{Value, json};
 use tower::ServiceExt;
 
-use super::reference::{after, file};
+use super::reference::file;
 use crate::{Cli, Command};
 
 /// Values that the Kubernetes downward API gives the test pod, by field path.

@@ -2,11 +2,14 @@
 //!
 //! Each problem starts with its kind and ends with the suggested action.
 
+mod names;
+
 use std::fmt::{Result, Write};
 use std::time::Duration;
 
 use serde_json::Value;
 
+use self::names::title;
 use crate::ledger::Blocked;
 use crate::pod::terminal;
 use crate::telemetry::{
@@ -27,19 +30,7 @@ pub(super) fn show(status: &PodStatus) -> String {
     // Writing to a string cannot fail.
     let _ = write_status(&status, &mut lines);
 
-    // Problems name a limit by its id. A generated id means nothing to an operator, so its title replaces it.
-    for limit in status.limits.iter().filter(|limit| is_generated(&limit.limit_id)) {
-        let title = title(limit, &status.limits);
-        if !title.contains(&limit.limit_id) {
-            lines = lines.replace(&limit.limit_id, &title);
-        }
-    }
-    lines.trim_end().to_owned()
-}
-
-/// Returns whether an id ends in the hash that a deployment without an `id` gets.
-fn is_generated(id: &str) -> bool {
-    id.rsplit_once('-').is_some_and(|(_, hash)| hash.len() == 16 && hash.bytes().all(|byte| byte.is_ascii_hexdigit()))
+    names::instead_of_ids(lines.trim_end(), &status)
 }
 
 /// Returns the status with all of its text escaped, because callers, peers and upstreams supply much of it.
@@ -449,20 +440,6 @@ fn show_reclaimed(status: &PodStatus, replica: &str, lines: &mut String) -> Resu
 fn one_case_per_line(advice: &str) -> String {
     let cases = advice.split(". If ").map(|case| format!("{case}{}", if case.contains(" run: ") { "" } else { "." }));
     Vec::from_iter(cases).join("\n    If ")
-}
-
-/// Returns a limit's models. Its id follows if another of `all` limits has one of those models too.
-fn title(limit: &Limit, all: &[Limit]) -> String {
-    let id = &limit.limit_id;
-    let models = match &limit.models[..] {
-        [] => return id.clone(),
-        [model, others @ ..] if others.len() > 2 => format!("{model} and {} more models", others.len()),
-        models => models.join(", "),
-    };
-
-    let mut others = all.iter().filter(|other| other.limit_id != *id);
-    let is_ambiguous = others.any(|other| other.models.iter().any(|model| limit.models.contains(model)));
-    if is_ambiguous && models != *id { format!("{models} (limit {id})") } else { models }
 }
 
 fn show_excess(limit: &Limit, excess: &Excess, lines: &mut String) -> Result {

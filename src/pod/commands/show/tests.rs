@@ -284,3 +284,18 @@ fn limit_id_is_shown_only_if_its_models_do_not_identify_it() {
 
     assert_eq!(titles, ["gpt (limit east)", "gpt, mini (limit west)", "claude", "own"]);
 }
+
+#[test]
+fn problems_use_names_instead_of_ids_where_that_is_safe() {
+    let peer = |replica: &str, node: &str| Peer { replica: replica.into(), node: node.into(), ..Peer::default() };
+    let status = PodStatus {
+        limits: vec![Limit { limit_id: "gpt-4d036bb23135924a".into(), models: vec!["gpt".into()], ..Limit::default() }],
+        peers: vec![peer("a1", "pod-1"), peer("b2", "twin"), peer("c3", "twin"), peer("d4", "x; reboot")],
+        ..PodStatus::default()
+    };
+    let text = "of gpt-4d036bb23135924a: quotum forget a1, quotum forget b2, quotum forget d4";
+
+    let named = names::instead_of_ids(text, &status);
+
+    assert_eq!(named, "of gpt: quotum forget pod-1, quotum forget b2, quotum forget d4");
+}

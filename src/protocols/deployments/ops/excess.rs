@@ -33,7 +33,10 @@ impl Deployments {
             // Windows under another amount are left out, because they would be compared with the wrong one.
             let open = state.open.values().filter(|account| account.key == version);
             let open = open.map(|account| (account.window, account.used_against_amount(&state.ring)));
-            largest_excess(version.quota, &Vec::from_iter(self.recent.of(&version, now).chain(open)))
+            let mut windows = Vec::from_iter(self.recent.of(&version, now).chain(open));
+            // Usage in an earlier dry run was not meant to stay within the limit.
+            windows.retain(|(window, _)| window.start() >= self.limits[limit].dry_run_until);
+            largest_excess(version.quota, &windows)
         });
         excesses.max_by_key(Excess::percent)
     }
