@@ -34,6 +34,7 @@ GUIDES = {
     "caller-limits": [
         "Set up the example",
         "Give one team its own limit",
+        "Raise a team's limit temporarily",
         "Create a key",
         "Limit the requests in flight",
     ],
