@@ -223,3 +223,48 @@ fn isolated_debtor_repays_the_rest_when_it_reaches_its_peers() {
     fleet.cut.clear();
     assert_eq!(serve(&mut fleet, 7..=20), 12_000);
 }
+
+#[test]
+fn a_pod_in_debt_does_not_spend_its_next_refill_before_its_tick() {
+    for pods in [1, 3] {
+        let mut fleet = full_fleet(pods, |_| {});
+        let permit = acquire(&mut fleet, 0, 100).unwrap();
+        fleet.run_until(200_900);
+        permit.settle(20_000);
+
+        for second in 201..=205 {
+            fleet.run_until(second * 1_000 - 100);
+            fleet.pass(100);
+            assert!(!fleet.pods[0].try_take(100), "{pods} pods, second {second}");
+        }
+    }
+}
+
+#[test]
+fn an_overrun_of_an_earlier_slice_stops_admissions_at_once() {
+    for pods in [1, 3] {
+        let mut fleet = full_fleet(pods, |_| {});
+        let permit = acquire(&mut fleet, 0, 100).unwrap();
+        fleet.run_until(201_500);
+        assert!(fleet.pods[0].try_take(100));
+
+        permit.settle(20_000);
+        assert!(!fleet.pods[0].try_take(100), "{pods} pods");
+    }
+}
+
+/// Each refill is one token, so it goes to one of the pods, and a pod can be left out of all of them.
+#[test]
+fn without_a_wait_one_pod_can_use_a_bucket_whose_refill_is_too_small_to_divide() {
+    for pod in 0..3 {
+        let mut fleet = full_fleet(3, |fleet| {
+            fleet.quota = Quota::tokens(60).per_minute().bucket(10);
+            fleet.policy.wait = std::time::Duration::ZERO;
+        });
+
+        for second in (2..=30).step_by(2) {
+            fleet.run_until(200_500 + second * 1_000);
+            acquire(&mut fleet, pod, 1).unwrap_or_else(|_| panic!("pod {pod}, second {second}")).settle(1);
+        }
+    }
+}

@@ -72,7 +72,9 @@ impl Deployments {
             state.slices.max_spendable()
         };
 
-        let share = total / (self.reachable(fleet, now).len() as u64 + 1);
+        let replicas = self.reachable(fleet, now).len() as u64 + 1;
+        // A refill that is too small to divide goes to only some replicas, so this one may have had no part of `total`.
+        let share = if state.slices.amount < replicas { 0 } else { total / replicas };
         let amount = state.claimed(&request.claim);
         (share < amount && amount <= total)
             .then(|| wait_for_peers(MAX_TRANSFER_WAIT, fleet.slowest_link(now)).max(unreported_for))
