@@ -20,6 +20,8 @@ pub(super) struct DayRun {
     disturbed: Option<Micros>,
     /// The last time at which a link between running pods was cut.
     cut: Option<Micros>,
+    /// The number of pods on the smaller side of that cut.
+    minority: usize,
     /// The last time at which a pod was joining, leaving, dead without confirmation, or running although declared dead.
     unsettled: Micros,
     crashed: Option<Micros>,
@@ -36,6 +38,8 @@ struct Day {
     largest: u64,
     /// The usage before the last restart of all pods with `first_window: admit`.
     forgotten: u64,
+    /// The most that pods which had been declared dead can have handed over to others when they left.
+    handed_late: u64,
     /// For each release step, the fraction that both sides of a cut may have taken.
     doubled: BTreeMap<u64, f64>,
 }

@@ -108,7 +108,12 @@ impl World {
         self.observe_network();
         if !self.replicas[replica].left_gracefully {
             self.days.crashed = Some(self.at);
-        } else if self.is_connected_for(RECOUNT_TICKS) && !self.days.pods[replica].is_written_off {
+        } else if self.days.pods[replica].is_written_off {
+            // The others may have recounted without this pod, and its transfers then count twice until the next recount.
+            let steps = self.steps_at(self.day_at(self.at), self.at);
+            let largest = self.today().largest;
+            self.today().handed_late = self.released(largest, steps);
+        } else if self.is_connected_for(RECOUNT_TICKS) {
             self.days.pods[replica].unheard.clear();
         }
 
@@ -131,9 +136,13 @@ impl World {
                 self.days.pods[replica].since = (!self.runs_old_release(replica)).then_some(since);
             }
             Note::Roster(RosterNote::GaveUp { .. }) => self.days.gave_up |= is_cut,
-            Note::Roster(RosterNote::Gone { replica: dead, .. }) if is_cut && !self.plan.losses.failover => {
+            Note::Roster(RosterNote::Gone { replica: dead, .. }) if is_cut => {
                 let dead = self.by_id[dead];
-                self.days.pods[dead].is_written_off |= self.replicas[dead].serves();
+                self.days.pods[dead].is_written_off |= !self.plan.losses.failover && self.replicas[dead].serves();
+
+                // Fewer pods divide the next step, so the minority's shares are larger.
+                let members = self.live_pods().filter(|replica| self.replicas[*replica].serves()).count();
+                self.allow_shares_of_minority(members);
             }
             _ => {}
         }
@@ -211,8 +220,8 @@ impl World {
 
         if has_cut {
             self.days.cut = Some(self.at);
-            let share = if self.keeps_shares() { 0.0 } else { minority as f64 / running.len() as f64 };
-            self.allow_twice(if self.days.gave_up { 1.0 } else { share });
+            self.days.minority = minority;
+            self.allow_shares_of_minority(running.len());
         }
         self.days.gave_up &= has_cut;
 
@@ -227,6 +236,12 @@ impl World {
                 pod.unheard.retain(|charge| pod.is_written_off || charge.at > sent);
             }
         }
+    }
+
+    /// Allows the smaller side of the last cut to keep its shares of a step that so many `members` divide.
+    fn allow_shares_of_minority(&mut self, members: usize) {
+        let share = if self.keeps_shares() { 0.0 } else { self.days.minority as f64 / members.max(1) as f64 };
+        self.allow_twice(if self.days.gave_up { 1.0 } else { share.min(1.0) });
     }
 
     /// Allows a fraction of the next release step to be spent twice, if it is about to be divided.
@@ -320,6 +335,7 @@ impl World {
         let unheard =
             if self.keeps_shares() { 0 } else { self.lost_charges(number).map(|charge| charge.reserved).sum() };
         let forgotten = day.forgotten;
+        let handed_late = if self.keeps_shares() { 0 } else { day.handed_late };
 
         let used = day.reserved - day.refunded;
         let most = self.released(day.largest, steps);
@@ -329,11 +345,11 @@ impl World {
         };
 
         for (invariant, released) in [("a day stays within its limit", most), ("a lowered amount applies", agreed)] {
-            if used > released + unheard + doubled + forgotten {
+            if used > released + unheard + doubled + forgotten + handed_late {
                 self.oracle.violated(self.at, invariant, || {
                     format!(
                         "{used} used of {released} released, with allowances of {unheard} for unheard usage, {doubled} \
-                         for cuts and {forgotten} for a restart of all pods"
+                         for cuts, {forgotten} for a restart of all pods and {handed_late} for late transfers"
                     )
                 });
             }

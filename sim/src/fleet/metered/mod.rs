@@ -70,6 +70,8 @@ pub(super) struct MeteredClients {
     in_flight: BTreeMap<u64, (usize, Tokens, Charge)>,
     jobs: u64,
     admitted: u64,
+    /// When each replica last admitted a request.
+    started: BTreeMap<usize, crate::Micros>,
     /// When each replica last settled a request.
     settled: BTreeMap<usize, crate::Micros>,
     canary: Option<crate::canary::Canary>,

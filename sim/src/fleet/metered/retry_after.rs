@@ -20,7 +20,7 @@ const UNTIL_REFUNDS: Micros = 2_000_000 + SLACK;
 impl World {
     /// Parallel requests compete, so a retry may fail, but only if another request has been admitted in its place. And if
     /// the whole batch needs at most half of the limit, nothing but refunds is worth waiting for.
-    pub(super) fn check_parallel_retry(&mut self, traffic: &Traffic, job: Job, retry_after: Micros) {
+    pub(super) fn check_parallel_retry(&mut self, traffic: &Traffic, replica: usize, job: Job, retry_after: Micros) {
         let (Clients::Parallel { count }, admitted) = (traffic.clients, self.metered.admitted) else { return };
         if matches!(job.attempt, Attempt::After(earlier) if earlier == admitted) && self.metered.in_flight.is_empty() {
             self.oracle.missed(self.at, INVARIANT, || format!("{job:?} was rejected again, with no other admitted"));
@@ -35,7 +35,12 @@ impl World {
                 self.oracle.missed(self.at, INVARIANT, || format!("{job:?} fits, but must wait {retry_after} us"));
             }
         }
-        self.schedule_metered(retry_after, Step::Retry(Job { attempt: Attempt::After(admitted), ..job }));
+
+        // An admission that gossip has not yet delivered can also have taken this request's place.
+        let interval = self.plan.interval.as_micros() as Micros;
+        let unheard = self.metered.started.iter().filter(|(other, at)| **other != replica && **at + interval > self.at);
+        let known = admitted - unheard.count() as u64;
+        self.schedule_metered(retry_after, Step::Retry(Job { attempt: Attempt::After(known), ..job }));
     }
 
     pub(super) fn check_admitted_retry(&mut self, job: &Job) {

@@ -101,6 +101,7 @@ impl World {
         let (reserved, counted) = (permit.claim().amount(Unit::Tokens), traffic.counted(job.tokens));
         self.check_admitted_retry(job);
         self.metered.admitted += 1;
+        self.metered.started.insert(replica, self.at);
         if let Clients::Parallel { count } = traffic.clients
             && self.metered.admitted.is_multiple_of(count)
         {
@@ -134,7 +135,7 @@ impl World {
                 self.check_rejected_retry(replica, job, ms * 1_000)
             }
             Some(ms) if matches!(traffic.clients, Clients::Parallel { .. }) => {
-                self.check_parallel_retry(traffic, job, ms * 1_000)
+                self.check_parallel_retry(traffic, replica, job, ms * 1_000)
             }
             Some(ms) => {
                 let own_delay = traffic.retry_delay.map(|delay| job.rng.between(delay * 3 / 4, delay));

@@ -158,7 +158,20 @@ impl<'a> History<'a> {
         let (at, to) = (self.script.requests[id].at, self.replies[id].began);
         let was_sent = |other: &&usize| self.attempts_of[**other].first().is_some_and(|attempt| attempt.at <= to);
         let longest = requests.iter().filter(was_sent).map(|other| self.script.requests[*other].output).max();
-        let expected_output = (2 * longest.unwrap_or(0)).max(self.setup.default_max_tokens);
+        let mut expected_output = (2 * longest.unwrap_or(0)).max(self.setup.default_max_tokens);
+
+        // An abandoned request without `max_tokens` counts as long as the deployment expected it to be, which depends
+        // on all callers' responses. Slow start expects up to twice the default.
+        let is_abandoned = |other: &usize| {
+            let reply = &self.replies[*other];
+            self.script.requests[*other].max_tokens.is_none() && reply.status.is_none() && reply.ended <= to
+        };
+        if requests.iter().filter(was_sent).any(is_abandoned) {
+            let sent = self.attempts.iter().filter(|attempt| attempt.at <= to);
+            let outputs = sent.map(|attempt| self.script.requests[attempt.request].output);
+            expected_output = 2 * outputs.fold(self.setup.default_max_tokens, u64::max);
+        }
+
         View { unit, since: self.window(at, length).0, from: at.saturating_sub(lag), to, expected_output }
     }
 

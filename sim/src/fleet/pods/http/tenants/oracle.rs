@@ -198,8 +198,13 @@ fn check_repayment(history: &History<'_>, caller: &Caller, requests: &[usize], i
         let window = history.window(attempt.at, length).1 / length;
         admissions.push(Admission { pod: request.pod, reserved: request.at, window, ended: reply.ended, usage });
 
-        let most =
-            amounts(history, caller, index, 0, attempt.at).iter().map(|limit| limit.slice().0).max().unwrap_or(0);
+        let versions = amounts(history, caller, index, 0, attempt.at);
+        // A pod repays at the rate of the limit under which the debt arose, and admits requests with what a raise adds.
+        if versions.windows(2).any(|pair| pair[0].amount < pair[1].amount) {
+            return;
+        }
+
+        let most = versions.iter().map(|limit| limit.slice().0).max().unwrap_or(0);
         let used: u64 =
             admissions.iter().filter(|admission| admission.window == window).map(|admission| admission.usage).sum();
         verdict.reach_if(used > most, "overrun to repay");
@@ -431,6 +436,19 @@ fn has_capacity(history: &History<'_>, id: usize, deployment: usize) -> bool {
     limits.all(|limit| (others + history.ceiling(id, view)) * shares * 10 <= capacity(history, limit) * 9)
 }
 
+/// Returns whether an attempt can count as a timeout: its client left before any response, and the deployment completed
+/// none for that pod meanwhile (docs/upstreams.md).
+fn may_have_timed_out(history: &History<'_>, attempt: &Attempt) -> bool {
+    let pod_of = |attempt: &Attempt| history.script.requests[attempt.request].pod;
+    let reply = &history.replies[attempt.request];
+    let shows_life = |other: &Attempt| {
+        let answer = &history.replies[other.request];
+        let is_beside = other.deployment == attempt.deployment && pod_of(other) == pod_of(attempt);
+        is_beside && other.status == 200 && other.at > attempt.at && answer.is_served() && answer.ended < reply.ended
+    };
+    reply.status.is_none() && !history.attempts.iter().any(shows_life)
+}
+
 /// Returns all clients' failed attempts at a deployment, up to the time at which request `id` got its response.
 fn failures<'a>(history: &History<'a>, id: usize, deployment: usize) -> impl Iterator<Item = &'a Attempt> {
     let until = history.replies[id].began;
@@ -446,12 +464,18 @@ fn may_cool_down(history: &History<'_>, id: usize, deployment: usize) -> bool {
     let requests = &history.script.requests;
     let request = &requests[id];
 
-    let failing: BTreeSet<usize> =
-        failures(history, id, deployment).map(|attempt| requests[attempt.request].tenant).collect();
+    let left_at = |attempt: &Attempt| history.replies[attempt.request].ended;
+    let abandoned = history.attempts.iter().filter(|attempt| attempt.deployment == deployment);
+    let abandoned = abandoned.filter(|attempt| left_at(attempt) <= history.replies[id].began);
+    let timeouts: Vec<&Attempt> = abandoned.filter(|attempt| may_have_timed_out(history, attempt)).collect();
+
+    let failing = failures(history, id, deployment).chain(timeouts.iter().copied());
+    let failing: BTreeSet<usize> = failing.map(|attempt| requests[attempt.request].tenant).collect();
     let outages = history.script.outages.iter().filter(|outage| outage.deployment == deployment);
     let outages =
         outages.filter(|outage| outage.from <= history.replies[id].began).map(|outage| (outage.from, outage.until));
     let failed = failures(history, id, deployment).map(|attempt| (attempt.at, attempt.at));
+    let failed = failed.chain(timeouts.iter().map(|attempt| (attempt.at, left_at(attempt))));
     let trouble = outages.clone().chain(failed).reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)));
     let Some((first, last)) = trouble else { return false };
     if failing.len() <= 1 && outages.count() == 0 {
@@ -553,6 +577,10 @@ fn check_429(history: &History<'_>, id: usize, verdict: &mut Verdict) -> Result<
         let view = history.view(id, requests, limit.unit, limit.slice().1, GOSSIP_LAG + REJECTION_CACHE);
         let others = caller_load(history, id, caller, requests, index, view);
         max_debt = debt(history, caller, requests, index, view) + repayable(history, requests, view);
+        if let Some(parts) = limit.parts {
+            // Any usage beyond a slice is taken from the next slices, for up to one window.
+            max_debt = max_debt.max(others.min((parts + 1) * figures.limit));
+        }
         (view, amounts(history, caller, index, view.since, view.to), others, requests.to_vec())
     } else {
         verdict.reached.insert("429 of a deployment's limit");
