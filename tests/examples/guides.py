@@ -63,7 +63,8 @@ VARIABLE = [
     r"(?<= in )[\d.]+ (s|min|h|days)\b",
     r"(?<=RESETS) +",  # The column's width depends on the time until the reset.
     r"(?<=Waiting )\d+",
-    r" +\d+% +\d+ +\d+ +\d+%  (true|-   )",
+    # `too long` is allowed, because the proxy spreads a caller's many rejected requests over later windows.
+    r" +\d+% +\d+ +\d+ +\d+%  (true    |-       |too long)",
     r"(?<=retry-after: )\d+",
     r'(?<=_ms": )\d+',
     r'(?<=id": ")[0-9a-f]{16}',
