@@ -45,7 +45,14 @@ fn a_pod_that_shuts_down_rejects_its_queue() {
     let stub = Pod::start_stub(&folder);
     let mut pod = start(&folder, &stub, "limits: [{ unit: requests, amount: 1, window: 2m }]");
     let responses = job(&pod, 4);
-    until("requests are queued", || pod.status()["limits"][0]["parked"].as_u64() >= Some(2));
+    // Without `linger`, a shutdown resets a connection whose request the pod has not read yet.
+    until("every request is admitted or queued", || {
+        let limit = &pod.status()["limits"][0];
+        let admitted = limit["quotas"][0]["admitted_total"].as_u64().unwrap();
+        let queued = limit["parked"].as_u64().unwrap();
+        admitted + queued == 4
+    });
+
     pod.signal("TERM");
     assert!(responses.filter(|response| response.starts_with("HTTP/1.1 429")).count() >= 1);
     assert_eq!(pod.wait_for_exit(), Some(0));
