@@ -19,7 +19,7 @@ from pathlib import Path
 
 import tomllib
 
-RELEASE = "53b8120a"
+RELEASE = "d34c68e9"
 ROOT = Path(__file__).resolve().parents[2]
 EXCEPTIONS = Path(__file__).with_name("exceptions.toml")
 # Two read the repository's files. `corpus` fuzzes internal parsers, which a later release may remove.
