@@ -354,7 +354,8 @@ impl Telemetry {
         registry.register("callers_turned_away", help, self.turned_away.clone());
         let help = "Requests whose caller identity header was ignored because they lacked a gateway credential";
         registry.register("caller_names_ignored", help, self.ignored_names.clone());
-        let help = "Times a request reserved again because its window ended before it could be sent";
+        let help =
+            "Times a request missed the send deadline of its reservation, which then moved to the current window";
         registry.register("late_requests", help, self.late.clone());
         let help = "Requests sent to an upstream, by outcome";
         registry.register("upstream_responses", help, self.answered.clone());

@@ -63,6 +63,11 @@ impl Refusal {
         self.headers.get(REFUSED_BY).is_some_and(|by| by == "quotum")
     }
 
+    /// Returns the error's message.
+    pub fn message(&self) -> &str {
+        &self.message
+    }
+
     pub(crate) fn append(&mut self, sentence: &str) {
         self.message.extend([" ", sentence]);
     }
@@ -235,6 +240,14 @@ pub fn denied_caller(
     refusal
 }
 
+/// Returns the message of [`denied_caller`], for a host that sets `retry-after` from the rejection itself.
+pub fn caller_message(Rejected { denied, explanation }: &Rejected, model: &str, claim: Claim) -> String {
+    let retry_after = denied.denied.retry_after();
+    let mut message = rate_limit_message(&denied.denied, model, Scope::Caller, &denied.template, claim, retry_after);
+    message.extend(explanation.iter().flat_map(|explanation| [" ", *explanation]));
+    message
+}
+
 /// The words for a kind of limit.
 #[derive(Clone, Copy)]
 struct Wording {
@@ -247,22 +260,30 @@ struct Wording {
 impl Wording {
     const CALLER: Self = Self { label: "limit for each", header_key: "each" };
     const DEPLOYMENT: Self = Self { label: "deployment", header_key: "deployment" };
+
+    fn of(scope: Scope) -> Self {
+        if scope == Scope::Caller { Self::CALLER } else { Self::DEPLOYMENT }
+    }
 }
 
-/// Builds the 429 for a deployment's limit or a per-caller limit.
-fn rate_limit_error(denied: &Denied, model: &str, limit_scope: Scope, name: &str, claim: Claim) -> Refusal {
-    let Wording { label, header_key } =
-        if limit_scope == Scope::Caller { Wording::CALLER } else { Wording::DEPLOYMENT };
+/// Returns the message of a 429 for a deployment's limit or a per-caller limit.
+pub(super) fn rate_limit_message(
+    denied: &Denied,
+    model: &str,
+    scope: Scope,
+    name: &str,
+    claim: Claim,
+    retry_after: Option<Duration>,
+) -> String {
+    let label = Wording::of(scope).label;
     let quota = denied.by();
     let standing = denied.standing();
-    let kind = if quota.unit() == Unit::Requests { "requests" } else { "tokens" };
     let on = describe_quota(&quota, standing.limit);
     let limit = standing.limit;
     let used = standing.used;
     let requested = claim.amount(quota.unit());
-    let retry_after = shortfall::retry_after(denied, requested, limit_scope);
 
-    let message = match denied {
+    match denied {
         Denied::TooLarge { .. } => format!(
             "Request too large for {model} ({label} {name}) on {on}: Limit {limit}, Requested {requested}. \
              The input or output tokens must be reduced in order to run successfully."
@@ -276,11 +297,21 @@ fn rate_limit_error(denied: &Denied, model: &str, limit_scope: Scope, name: &str
         _ => format!(
             "Rate limit reached for {model} ({label} {name}) on {on}: Limit {limit}, Used {used}, Requested \
              {requested}{}.{} Please try again in {}.",
-            shortfall::explain(denied, requested, limit_scope),
+            shortfall::explain(denied, requested, scope),
             describe_level(standing),
             go_duration(retry_after.unwrap_or_default())
         ),
-    };
+    }
+}
+
+/// Builds the 429 for a deployment's limit or a per-caller limit.
+fn rate_limit_error(denied: &Denied, model: &str, scope: Scope, name: &str, claim: Claim) -> Refusal {
+    let header_key = Wording::of(scope).header_key;
+    let quota = denied.by();
+    let kind = if quota.unit() == Unit::Requests { "requests" } else { "tokens" };
+    let limit = denied.standing().limit;
+    let retry_after = shortfall::retry_after(denied, claim.amount(quota.unit()), scope);
+    let message = rate_limit_message(denied, model, scope, name, claim, retry_after);
 
     let mut headers = Box::<HeaderMap>::default();
     headers.insert(REFUSED_BY, HeaderValue::from_static("quotum"));

@@ -343,11 +343,16 @@ impl Handle {
     /// Creates the permit for a request that the ledger admitted. The limit's quotas may have changed since the
     /// decision, so the permit is tied to the counters in `charged`.
     pub(super) fn permit_charged(&self, claim: Claim, at: Timestamp, charged: Arc<[Counter]>) -> Permit<'_> {
-        if Arc::ptr_eq(&charged, &self.deployment.counters) {
-            return self.permit(claim, at);
+        let handle = self.with_counters(charged);
+        Permit { handle, claim, at, waited_ms: 0, state: Charge::Reserved, is_counted: false }
+    }
+
+    /// Returns a handle that charges and settles these counters.
+    pub(super) fn with_counters(&self, counters: Arc<[Counter]>) -> Cow<'_, Self> {
+        if Arc::ptr_eq(&counters, &self.deployment.counters) {
+            return Cow::Borrowed(self);
         }
-        let handle = Self { deployment: Arc::new(self.deployment.charging(charged)) };
-        Permit { handle: Cow::Owned(handle), claim, at, waited_ms: 0, state: Charge::Reserved, is_counted: false }
+        Cow::Owned(Self { deployment: Arc::new(self.deployment.charging(counters)) })
     }
 
     /// The slow path, which decides under the ledger lock. The request may be queued only if `waiter` is given.
@@ -437,7 +442,7 @@ impl Handle {
 
     /// Records the usage of a request whose window has closed, so that nothing is refunded or covered by a peer.
     #[cold]
-    fn settle_closed(&self, counter: &Counter, at: Timestamp, number: u64, reserved: u64, used: u64) {
+    pub(super) fn settle_closed(&self, counter: &Counter, at: Timestamp, number: u64, reserved: u64, used: u64) {
         self.deployment.inner.lock().ledger.settle_closed(counter.number, at, number, reserved, used);
     }
 

@@ -15,6 +15,8 @@ mod clock;
 mod error;
 mod handle;
 pub(crate) mod journal;
+#[cfg(feature = "tower")]
+mod late;
 mod pause;
 mod permit;
 mod policy;

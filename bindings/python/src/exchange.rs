@@ -229,6 +229,15 @@ impl Exchange {
         py.detach(|| lock(&self.state).is_sent = is_sent);
     }
 
+    /// Moves the reservation to the current windows, for a request that is being sent after `until`.
+    fn late(&self, py: Python<'_>) {
+        py.detach(|| {
+            if let Some(reservation) = lock(&self.state).reservation.as_mut().and_then(PerProcess::get_mut) {
+                reservation.move_late();
+            }
+        });
+    }
+
     /// Follows the provider's rate limit headers and delays. `refusal` is the body of a 429. Call it before `respond`.
     fn adapt(&self, py: Python<'_>, status: u16, headers: BTreeMap<String, String>, refusal: Option<String>) {
         let head = Head { status, headers, refusal };

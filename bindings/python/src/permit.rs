@@ -36,6 +36,16 @@ pub(crate) enum Reservation {
 }
 
 impl Reservation {
+    /// Moves the reservation to the current windows, because its request is being sent after the deadline.
+    pub(crate) fn move_late(&mut self) {
+        match self {
+            Self::Local(held) => {
+                held.move_to_current_windows();
+            }
+            Self::Remote(remote) => remote.move_late(),
+        }
+    }
+
     pub(crate) fn end(self, end: End) {
         match self {
             Self::Local(held) => held.end(end),

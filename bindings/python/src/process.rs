@@ -31,6 +31,12 @@ impl<T> PerProcess<T> {
     }
 
     /// Returns the value, or `None` in another process.
+    pub(crate) fn get_mut(&mut self) -> Option<&mut T> {
+        self.get()?;
+        self.value.as_mut()
+    }
+
+    /// Returns the value, or `None` in another process.
     pub(crate) fn into_inner(mut self) -> Option<T> {
         self.get()?;
         self.value.take()

@@ -203,12 +203,12 @@ def test_what_leaves_late_is_charged_again_where_it_arrives(workers, from_a_gues
     until_used(owner, 500)
 
 
-def test_what_leaves_late_and_finds_no_room_is_charged_with_what_it_used(workers):
+def test_what_leaves_late_and_finds_no_room_keeps_its_whole_reservation(workers):
     owner = workers[0]
     number = owner.say("reserve", 9_000)
     owner.say("late", number)
-    # Nobody can take it back; the minute has no other 9,000.
-    until_used(owner, 1)
+    assert owner.say("reserve", 2_000) == {"denied": "exhausted"}
+    assert used(owner) == 9_000
     owner.say("used", number, 700)
     until_used(owner, 700)
 

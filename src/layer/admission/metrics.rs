@@ -21,7 +21,7 @@ pub trait Metrics: Observer {
     /// Counts a request that a limit in `observe` mode would have rejected. `None` is a limit on requests in flight.
     fn would_refuse(&self, _owner: &Owner, _quota: Option<Quota>) {}
 
-    /// Counts a request that reserves again because its window ended before it could be sent.
+    /// Counts a request that could not be sent in time for the window in which it had reserved.
     fn late(&self) {}
 
     /// Records that the middleware has parsed a request.

@@ -93,8 +93,16 @@ impl CallerReservation {
     }
 
     /// Returns whether all enforced windows that the reservation was charged to are still current.
-    pub(crate) fn is_current(&self) -> bool {
+    pub fn is_current(&self) -> bool {
         self.is_observed || self.permits().all(CallerPermit::is_current)
+    }
+
+    /// Moves the charges of windows that have ended to the current ones.
+    pub(super) fn move_to_current_windows(&mut self) {
+        for part in self.part.iter_mut().chain(self.long.as_deref_mut()) {
+            part.permit.move_to_current_windows();
+            part.in_flight = part.permit.in_flight();
+        }
     }
 
     /// Returns the windows of token limits that a settlement now would be charged to.

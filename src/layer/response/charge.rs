@@ -195,6 +195,20 @@ impl Charge {
         })
     }
 
+    /// Moves the reservations of a request that is being sent late, and can no longer be stopped, to the current
+    /// windows. What those lack becomes a debt. Returns whether any window had ended.
+    pub fn move_to_current_windows(&mut self) -> bool {
+        let Some(Open { permit, callers, .. }) = &mut self.open else { return false };
+        let is_current = permit.iter().all(Permit::is_current) && callers.iter().all(CallerReservation::is_current);
+        if is_current {
+            return false;
+        }
+
+        permit.iter_mut().for_each(Permit::move_to_current_windows);
+        callers.iter_mut().for_each(CallerReservation::move_to_current_windows);
+        true
+    }
+
     /// Returns the reservation without slow start's surcharge, or an empty claim once it is settled.
     pub(crate) fn estimate(&self) -> Claim {
         self.open.as_ref().map_or(NOTHING, |open| open.estimate)

@@ -94,6 +94,21 @@ impl CallerPermit {
         of.limits.iter().zip(self.starts).all(|(limited, start)| limited.window_at(now).start() <= start)
     }
 
+    /// Moves the charges of windows that have ended to the current ones. What those lack becomes a debt.
+    #[cfg(feature = "tower")]
+    pub(crate) fn move_to_current_windows(&mut self) {
+        let Some(of) = &self.of else { return };
+        let now = of.inner.now_for_callers();
+
+        for (index, (limited, start)) in of.limits.iter().zip(&mut self.starts).enumerate() {
+            if limited.window_at(now).start() > *start {
+                let amount = self.claim.amount(limited.quota.unit());
+                let ended = std::mem::replace(start, super::outside::charge_now(of, limited, self.caller, amount));
+                give_back(of, self.caller, index, ended, amount, 0);
+            }
+        }
+    }
+
     /// Returns each quota with the start of the window in which it was charged.
     pub fn charged(&self) -> impl Iterator<Item = (Quota, Timestamp)> + '_ {
         let limits = self.of.iter().flat_map(|of| &of.limits);

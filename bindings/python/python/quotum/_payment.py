@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import time
 import weakref
 from collections.abc import Callable, Mapping, Sequence
@@ -46,6 +47,13 @@ def applies_without_limits(terms: object) -> bool:
 
 def _waits_of(terms: object) -> dict[str, Any]:
     return {name: terms[name] for name in _WAITS if name in terms} if isinstance(terms, Mapping) else {}
+
+
+def _window_end(limits: Limits) -> float:
+    """Returns the Unix time at which the first of these limits' current windows ends."""
+    now = time.time()
+    lengths = {payer.get("seconds", 60) for payers in limits.values() for payer in payers}
+    return min(((now // length + 1) * length for length in lengths), default=math.inf)
 
 
 def _token_limits(limits: Limits) -> Limits:
@@ -132,6 +140,8 @@ class Payment:
         self.is_used = False
         # Whether a wait has failed, during which the pod may have released the first reservation.
         self.may_be_released = False
+        # The Unix time at which the first window of the reservation ends.
+        self._until = math.inf
 
     async def reserve(self, waits: bool) -> None:
         """Reserves in all limits or in none, unless it has a reservation. Raises Denied if one is exhausted.
@@ -157,7 +167,8 @@ class Payment:
         return call_type == self._call_type and not self.event.get(WRITTEN)
 
     def resize(self, size: Size) -> None:
-        """Makes the next `reserve` replace the reservation, if the request has outgrown it."""
+        """Makes the next `reserve` replace the reservation, if the request has outgrown it or its window has ended."""
+        self.may_be_released |= time.time() >= self._until
         if size.api == self._size.api and size.exceeds(self._size):
             self._size = size
             self.may_be_released = True
@@ -190,6 +201,7 @@ class Payment:
         finally:
             if number:
                 self.held = (*held, Held(number, counting))
+                self._until = _window_end(self._limits)
                 _by_number[number] = self
             else:
                 end(self._pod, held, "unsent")
@@ -203,6 +215,7 @@ class Payment:
         """Refunds a queued request's reservations, except the one that the pod itself releases and takes again."""
         end(self._pod, self.held[1:], "unsent")
         self.held = self.held[:1]
+        self._until = math.inf  # The pod may take it again in a later window.
 
     def refund_unless_attempted(self) -> None:
         if not self.event:

@@ -53,6 +53,7 @@ class _Reservation:
 class _Call:
     def __init__(self, hooks: Hooks, router: Any, method: str, request: Mapping[str, Any]) -> None:
         self._hooks, self._router, self._method, self._request = hooks, router, method, request
+        self.pod = hooks.pod
         self.model = str(request.get("model"))
         self.reservation: _Reservation | None = None
         self._falls_back = _private.falls_back(router, request)
@@ -159,6 +160,8 @@ def written(event: Mapping[str, Any]) -> int | None:
     if held is None or held.is_sent or _private.deployment_of_event(event) != held.id:
         return None
     held.is_sent = True
+    if call is not None and time.time() >= held.until:
+        call.pod.late(held.number)
     return held.number
 
 

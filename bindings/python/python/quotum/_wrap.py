@@ -45,6 +45,8 @@ _AZURE_DEPLOYMENT = re.compile(r"/deployments/([^/]+)/")
 # The event of httpcore's `trace` extension that comes after all waiting for a connection. The one of HTTP/2 is not used:
 # it comes after the choice of a stream id, which other requests would choose too while this one waits.
 _RENEW_AT = "http11.send_request_headers.started"
+# So a late HTTP/2 request cannot wait there, and its reservation moves to the current window even if that is full.
+_MOVE_AT = "http2.send_request_headers.started"
 
 
 def wrap(client: Any, gate: Gate, stream_options: bool) -> Any:
@@ -214,11 +216,15 @@ class _Attempt:
         """Notes an event of the connection. Returns True if it has refunded the reservation, and needs a new one."""
         self._traced.add(self._origin)
         self._is_written |= event.endswith(".send_request_headers.started")
-        is_late = event == _RENEW_AT and time.time() > self.exchange.until
-        if is_late:
-            self.exchange.set_sent(False)
-            self.exchange.close()
-        return is_late
+        if event not in (_RENEW_AT, _MOVE_AT) or time.time() <= self.exchange.until:
+            return False
+        if event == _MOVE_AT:
+            self.exchange.late()
+            return False
+
+        self.exchange.set_sent(False)
+        self.exchange.close()
+        return True
 
 
 @functools.cache

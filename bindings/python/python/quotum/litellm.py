@@ -33,7 +33,7 @@ import litellm
 import openai.resources  # noqa: F401
 from litellm.integrations.custom_logger import CustomLogger
 
-from . import _callers, _caller_limits, _calls, _candidates, _declarations, _free_calls, _in_flight, _middleware, _notices, _parallel, _payment, _private, _refusals, _request_body, _routers, _settlement, _shared_upstreams, _shutdown, _sizing, _stream_finalizer, _sync, _unreserved, _waiting, _watch, _websocket
+from . import _callers, _caller_limits, _calls, _candidates, _declarations, _free_calls, _in_flight, _late, _middleware, _notices, _parallel, _payment, _private, _refusals, _request_body, _routers, _settlement, _shared_upstreams, _shutdown, _sizing, _stream_finalizer, _sync, _unreserved, _waiting, _watch, _websocket
 from ._candidates import id_of as _id, order_of as _order
 from ._refusals import refusal as _refusal
 from ._denied import Denied
@@ -530,10 +530,8 @@ class Callback(CustomLogger):
             kwargs[_STASH], kwargs[_LEARNS], kwargs[_SYNC] = number, True, True
             return
         kwargs[_payment.WRITTEN] = True
-        attempt = _attempt.get() if _calls.note_written(kwargs) else None
-        if attempt is not None and attempt.sent and attempt.is_late():
-            self.pod.late(attempt.number)
-            attempt.until = math.inf
+        if _calls.note_written(kwargs):
+            _late.move_reservations(self.pod, _attempt.get(), _held(_paying.get()))
 
     async def _reserve(self, name: str, number: Any, api: str, body: Body, waits: bool) -> _Attempt:
         before = _attempt.get()

@@ -90,16 +90,15 @@ pub(super) fn dialect(api: &str) -> Arc<dyn Dialect> {
 /// # Errors
 /// If the body is not JSON, because its `max_tokens` is then unknown.
 async fn request(dialect: &Arc<dyn Dialect>, body: Bytes, wanted: Vec<Tokenizer>) -> Result<Request, String> {
-    let (prompts, cap, choices) = match dialect.read(body.clone()) {
-        Ok((call, prompt)) => (Prompts::count(dialect, (&call, prompt), wanted).await, call.cap, call.choices),
-        Err(_) => {
-            let cap = cap(&body).map_err(|error| {
-                format!("cannot estimate the request, because its body contains no JSON document: {error}")
-            })?;
-            (Prompts::found([body.len() as u64; 3]), cap, 1)
-        }
+    let Ok((call, prompt)) = dialect.read(body.clone()) else {
+        let cap = cap(&body).map_err(|error| {
+            format!("cannot estimate the request, because its body contains no JSON document: {error}")
+        })?;
+        return Ok(Request { prompts: Prompts::found([body.len() as u64; 3]), cap, choices: 1, ..Request::default() });
     };
-    Ok(Request { prompts, cap, choices, ..Request::default() })
+
+    let prompts = Prompts::count(dialect, (&call, prompt), wanted).await;
+    Ok(Request { model: call.model, prompts, cap: call.cap, choices: call.choices, ..Request::default() })
 }
 
 /// Returns the largest output token limit in a request of unknown format, multiplied by the number of choices.

@@ -6,7 +6,6 @@
 //! Invariant: a reservation that is never settled, for example because its worker died, stays charged.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::mem;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 use std::time::{Duration, Instant};
@@ -53,7 +52,7 @@ pub(crate) struct Book {
     configured: RwLock<Configured>,
     open: Mutex<OpenReservations>,
     next: AtomicU64,
-    late_renewals: AtomicU64,
+    late_requests: AtomicU64,
     pub(super) observer: Arc<dyn Observer>,
     /// The same object as `observer`.
     pub(super) metrics: Arc<dyn Metrics>,
@@ -148,7 +147,7 @@ impl Book {
             configured: RwLock::new(served),
             open,
             next,
-            late_renewals: AtomicU64::new(0),
+            late_requests: AtomicU64::new(0),
             observer: observer.clone(),
             metrics: observer,
             estimates: Arc::default(),
@@ -368,7 +367,7 @@ impl Book {
         }
 
         let is_full = room.is_empty() && levels.iter().any(|level| !level.is_empty());
-        if is_full && !request.waits { refusal(selector.rejection()) } else { Reply::Room(room) }
+        if is_full && !request.waits { refusal(&request, selector.rejection()) } else { Reply::Room(room) }
     }
 
     /// Reserves an amount for a Python `Limiter`.
@@ -470,32 +469,22 @@ impl Book {
         Some(id)
     }
 
-    /// Moves a reservation to the current window, because its request is being sent too late for the window in which it
-    /// was reserved. The request cannot be stopped at this point. If the current window is full, its usage is charged
-    /// there at settlement, like any usage above a reservation.
-    pub(crate) async fn renew_late(&self, id: u64) {
-        let found = self.all_open().reservations.get(&id).and_then(|open| open.context.clone());
-        let Some(asked) = found else { return };
-
-        self.late_renewals.fetch_add(1, Ordering::Relaxed);
-        let permit = match asked.try_reserve(asked.claim) {
-            Ok(permit) => Ok(permit),
-            Err(_) => asked.reserve().await,
-        };
-
-        // If the full amount is not available, reserve one token. An empty reservation would leave nothing to charge
-        // the actual usage to at settlement.
-        let minimal = Claim::prompt_and_output(1, 1).with(Unit::Tokens, 1);
-        let Ok(permit) = permit.or_else(|_| asked.try_reserve(minimal)) else { return };
-        let charge = asked.charge(permit, &self.observer);
-
+    /// Moves the reservations of a request that is being sent, and can no longer be stopped, to the current windows.
+    /// `id` is at a deployment and has missed its deadline, or is 0. Those in `paid` are in its caller's limits.
+    pub(crate) fn move_late(&self, id: u64, paid: &[u64]) {
         let mut open = self.all_open();
-        // If the reservation was settled meanwhile, the new charge is dropped; otherwise the old one is. Dropping
-        // refunds it.
-        let before =
-            open.reservations.get_mut(&id).map(|open| mem::replace(&mut open.held, Held::Request(Box::new(charge))));
-        drop(open);
-        drop(before);
+        let mut is_late = open.reservations.contains_key(&id);
+
+        for id in paid.iter().chain([&id]) {
+            if let Some(reservation) = open.reservations.get_mut(id) {
+                is_late |= reservation.held.move_to_current_windows();
+            }
+        }
+
+        if is_late {
+            self.late_requests.fetch_add(1, Ordering::Relaxed);
+            self.metrics.late();
+        }
     }
 
     fn is_wildcard(&self, id: &str) -> bool {
@@ -572,7 +561,7 @@ impl Book {
 
     /// Returns how many requests were sent too late for the window in which they were reserved.
     pub(crate) fn late_count(&self) -> u64 {
-        self.late_renewals.load(Ordering::Relaxed)
+        self.late_requests.load(Ordering::Relaxed)
     }
 
     /// Returns how many reservations are open.
@@ -612,6 +601,9 @@ pub(super) fn unlimited(terms: Value) -> Result<Deployment, String> {
     limiter.with_ledger(|ledger, _| ledger.drive());
     declared.deployment(limiter.handle(&declared.id).map_err(|error| error.to_string())?, None)
 }
+
+#[cfg(test)]
+mod late_tests;
 
 #[cfg(test)]
 mod tests {

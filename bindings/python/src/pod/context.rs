@@ -8,9 +8,10 @@ use quotum::layer::admission::callers::Payers;
 use quotum::layer::admission::deployment::Deployment;
 use quotum::layer::admission::selector::{self, Rejection};
 use quotum::layer::parts::{Charge, Demand, Prompts};
+use quotum::layer::refusal::no_slot;
 use quotum::layer::{Call, Observer, Tokenizer};
 use quotum::ledger::{Timestamp, WindowKind};
-use quotum::{Claim, Denied, Handle, Permit};
+use quotum::{Claim, Handle, Permit};
 
 use super::message::{Refusal, Reply, Request, SlotTarget};
 
@@ -36,7 +37,7 @@ pub(super) struct Payment {
     pub(super) is_strict: bool,
 }
 
-/// The deployment and request of a reservation, stored so that it can be settled or moved to a later window.
+/// The deployment and request of a reservation, stored so that it can be settled.
 #[derive(Clone, Debug)]
 pub(super) struct ReservationContext {
     pub(super) deployment: Arc<Deployment>,
@@ -80,22 +81,17 @@ impl ReservationContext {
         self.deployment.meter.without_surcharge(self.claim, (&self.call, &self.prompts))
     }
 
-    /// Reserves without waiting.
-    pub(super) fn try_reserve(&self, claim: Claim) -> Result<Permit<'static>, Denied> {
-        self.handle.probe(claim).map(Permit::into_owned)
-    }
-
-    /// Reserves, waiting for a quota transfer from peers if needed.
-    pub(super) async fn reserve(&self) -> Result<Permit<'static>, Denied> {
-        self.handle.acquire(self.claim).tentative().await.map(Permit::into_owned)
-    }
-
     pub(super) fn charge(&self, permit: Permit<'static>, observer: &Arc<dyn Observer>) -> Charge {
         Charge::new(permit, self.deployment.meter.clone(), observer.clone(), (&self.call, &self.prompts))
     }
 }
 
 impl Request {
+    /// Returns the model that a rejection names.
+    pub(super) fn shown_model(&self) -> &str {
+        if self.model.is_empty() { "this model" } else { &self.model }
+    }
+
     pub(super) fn call(&self) -> Call {
         let prompt = self.prompts.by(Tokenizer::Bytes);
         let choices = self.choices.max(1);
@@ -110,8 +106,27 @@ impl Request {
     }
 }
 
-/// Returns the reply to a request that no deployment admits.
-pub(super) fn refusal(rejection: Option<(&Candidate<'_>, Rejection<'_>)>) -> Reply {
+/// Returns the reply to a request of LiteLLM that no deployment admits. It has the message of quotum's proxy.
+pub(super) fn refusal(request: &Request, rejection: Option<(&Candidate<'_>, Rejection<'_>)>) -> Reply {
+    let model = request.shown_model();
+    let message = match &rejection {
+        Some((candidate, Rejection::Denied(_, claim, denied))) => {
+            Some(candidate.deployment.rejection_message(denied, model, *claim))
+        }
+        Some((candidate, Rejection::NoSlot(_, denied))) => {
+            Some(no_slot(denied, model, candidate.id, denied.retry_after()).message().to_owned())
+        }
+        _ => None,
+    };
+
+    match (plain_refusal(rejection), message) {
+        (Reply::Refused(refusal), Some(message)) => Reply::Refused(Refusal { message, ..refusal }),
+        (reply, _) => reply,
+    }
+}
+
+/// Returns the reply to a request that no deployment admits, with the message of a Python `Limiter`.
+pub(super) fn plain_refusal(rejection: Option<(&Candidate<'_>, Rejection<'_>)>) -> Reply {
     match rejection {
         Some((candidate, Rejection::Denied(_, _, denied))) => Reply::Refused(Refusal::of(candidate.id, &denied)),
         Some((candidate, Rejection::NoSlot(_, denied))) => {

@@ -175,6 +175,15 @@ impl Held {
         }
     }
 
+    /// Moves a request's reservation to the current windows. Returns whether any window had ended.
+    pub(crate) fn move_to_current_windows(&mut self) -> bool {
+        match self {
+            Self::Request(charge) => charge.move_to_current_windows(),
+            // A program that holds a permit does not report when it sends.
+            Self::Deployment(_) | Self::Caller(_) => false,
+        }
+    }
+
     pub(crate) fn waited(&self) -> Duration {
         match self {
             Self::Deployment(permit) => permit.waited(),

@@ -29,6 +29,16 @@ impl Shared {
         unless_draining(self.deliver(ask)).await.unwrap_or_else(|refusal| Reply::Refused(*refusal))
     }
 
+    /// Has the owner move the reservations of a late request. It does so before it handles their settlement.
+    pub(super) fn move_late(&self, id: u64, paid: Vec<u64>) {
+        match self.role() {
+            Role::Owner(book) => book.move_late(id, &paid),
+            Role::Guest(link) => link.send(WorkerRequest::Late { id, paid }),
+            // The worker that ran the limiter is gone, so the reservations stay charged.
+            Role::Disconnected(_) => {}
+        }
+    }
+
     /// Passes a request to the current owner. If that exits before it replies, the request goes to the next one.
     async fn deliver(self: &Arc<Self>, ask: WorkerRequest) -> Reply {
         let deadline = Instant::now() + OWNER_TIMEOUT;
@@ -135,8 +145,8 @@ impl Shared {
                 book.learn_from_headers(id, &headers, refusal.as_deref());
                 Reply::Done
             }
-            WorkerRequest::Late { id } => {
-                book.renew_late(id).await;
+            WorkerRequest::Late { id, paid } => {
+                book.move_late(id, &paid);
                 Reply::Done
             }
             WorkerRequest::Declare(declared) => match book.declare(&declared, worker) {

@@ -84,7 +84,6 @@ async fn read_requests(
             WorkerRequest::Reserve(_)
                 | WorkerRequest::Pay { .. }
                 | WorkerRequest::Room(_)
-                | WorkerRequest::Late { .. }
                 | WorkerRequest::AcquireSlot { .. }
                 | WorkerRequest::Direct(Call::Reserve { waits: true, .. } | Call::Meter(_))
         );

@@ -152,6 +152,11 @@ impl Remote {
         }
     }
 
+    /// Moves the reservation to the current windows, because its request is being sent after the deadline.
+    pub(crate) fn move_late(&self) {
+        self.member.shared.move_late(self.id, Vec::new());
+    }
+
     /// Closes the reservation with this outcome, which `drop` sends to the worker that runs the limiter.
     pub(crate) fn finish(mut self, end: End) {
         self.end = end;

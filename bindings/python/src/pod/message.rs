@@ -98,6 +98,9 @@ impl Mode {
 pub(crate) struct Request {
     /// Candidate deployments in priority levels. A level is tried only if all earlier levels are out of capacity.
     pub(crate) levels: Vec<Vec<String>>,
+    /// The model in the request's body, or empty if that is unknown.
+    #[serde(default)]
+    pub(crate) model: String,
     pub(crate) prompts: Prompts,
     /// The request's `max_tokens` per choice, if set.
     pub(crate) cap: Option<u64>,
@@ -231,6 +234,9 @@ pub(crate) enum WorkerRequest {
     /// is moved to the current one.
     Late {
         id: u64,
+        /// The request's reservations in its caller's limits. Owners up to 0.7.0 ignore them.
+        #[serde(default)]
+        paid: Vec<u64>,
     },
     /// Reports a response's rate limit headers. `refusal` is the error text if the provider rate-limited the request.
     Told {

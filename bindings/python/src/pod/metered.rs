@@ -11,8 +11,7 @@ use quotum::layer::parts::{Counting, Profile};
 use quotum::layer::{Metering, Observer};
 use quotum::{Limiter, Mode, Slot};
 
-use super::context::refusal;
-use super::context::{Candidate, ReservationContext};
+use super::context::{Candidate, ReservationContext, plain_refusal};
 use super::direct::Held;
 use super::feedback::{Feedback, PAUSE_WAIT};
 use super::message::{Estimate, Refusal, Reply};
@@ -98,7 +97,7 @@ impl Deployments {
             let earlier = if request.waits { Duration::ZERO } else { waited };
             let selector = Selector::new(levels.iter(), request.for_selector(&call), None);
             let mut selector = selector.sole_option(true).after(earlier, false);
-            let Some(granted) = selector.next().await else { return Err(refusal(selector.rejection()).into()) };
+            let Some(granted) = selector.next().await else { return Err(plain_refusal(selector.rejection()).into()) };
             if pause().is_none() {
                 let asked = ReservationContext::new(&granted, &request);
                 let until = Some(asked.until(granted.permit.reserved_at()));

@@ -9,6 +9,7 @@ use quotum::layer::admission::metrics::Metrics;
 use quotum::layer::admission::selector::{Rejection, Selector};
 use quotum::layer::admission::wait_time::MaxWaits;
 use quotum::layer::parts::{self, CallerEstimates, Charge, Demand, Meter};
+use quotum::layer::refusal::caller_message;
 use quotum::layer::{Reserve, Tokenizer};
 use quotum::pod::terms::Terms;
 use quotum::{Limiter, Mode, Unit};
@@ -126,14 +127,16 @@ impl Book {
 
     /// Reserves at the first deployment that admits the request. Its caller's reservation is empty while it is queued.
     pub(crate) async fn reserve(&self, request: Request, worker: u64) -> Reply {
-        let Some(id) = request.paid else { return self.select(&request, None, worker, refusal).await };
+        let Some(id) = request.paid else {
+            return self.select(&request, None, worker, |rejection| refusal(&request, rejection)).await;
+        };
         let Some((payment, reservations)) = self.with_payment(id, Charge::take_callers) else { return unpaid() };
 
         // The selector holds the caller's reservations while it chooses, so that it can release them in the queue.
         let callers = CallerAdmission::of(&payment.payers, payment.demand, reservations, &*self.metrics);
         let reply = self.select(&request, Some(&callers), worker, |rejection| match rejection {
             Some((_, rejection @ Rejection::Caller(_))) => self.refuse_callers(&payment.payers, rejection, &request),
-            other => refusal(other),
+            other => refusal(&request, other),
         });
         let reply = reply.await;
 
@@ -153,7 +156,7 @@ impl Book {
 
     /// Counts a rejection by a caller's limit, and returns the reply. A probe gets an empty list and is not counted.
     fn refuse_callers(&self, payers: &Payers, rejection: Rejection<'_>, request: &Request) -> Reply {
-        let Rejection::Caller(mut rejection) = rejection else { return refusal(None) };
+        let Rejection::Caller(mut rejection) = rejection else { return refusal(request, None) };
         if request.is_probe {
             return Reply::Room(Vec::new());
         }
@@ -165,11 +168,11 @@ impl Book {
             candidates.iter().flatten().map(|candidate| candidate.deployment.full_for(&call, &request.prompts));
         rejection.not_before(delays.min().unwrap_or_default());
 
-        let (rejected, _) = rejection.finish(&*self.observer);
+        let (rejected, claim) = rejection.finish(&*self.observer);
         payers.count_rejection(&*self.observer);
-        let mut refusal = Refusal::of_caller(&rejected.denied);
-        refusal.message.extend(rejected.explanation.iter().flat_map(|explanation| [". ", *explanation]));
-        Reply::Refused(refusal)
+
+        let message = caller_message(&rejected, request.shown_model(), claim);
+        Reply::Refused(Refusal { message, ..Refusal::of_caller(&rejected.denied) })
     }
 }
 
@@ -189,7 +192,7 @@ async fn resume(
     if selector.next().await.is_some() || selector.wait().await.is_some() {
         return None;
     }
-    Some(selector.rejection().map_or_else(|| refusal(None), |(_, rejection)| refuse(rejection)))
+    Some(selector.rejection().map_or_else(|| refusal(request, None), |(_, rejection)| refuse(rejection)))
 }
 
 /// Makes a worker reserve in its caller's limits again. That reservation has expired, or an earlier owner made it.

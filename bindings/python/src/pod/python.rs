@@ -373,16 +373,11 @@ impl Pod {
         }
     }
 
-    /// Moves a reservation to the current window, for a request that is being sent after the deadline that `reserve`
-    /// returned and cannot be stopped.
-    fn late(&self, id: u64) -> PyResult<()> {
-        match self.shared.role() {
-            Role::Owner(book) => drop(background::runtime()?.spawn(async move { book.renew_late(id).await })),
-            Role::Guest(link) => link.send(WorkerRequest::Late { id }),
-            // The worker that ran the limiter is gone, so the reservation stays charged.
-            Role::Disconnected(_) => {}
-        }
-        Ok(())
+    /// Moves the reservations of a request that is being sent to the current windows. `id` is one that has missed the
+    /// deadline that `reserve` returned, or 0. `paid` are those from `pay`.
+    #[pyo3(signature = (id, paid = Vec::new()))]
+    fn late(&self, id: u64, paid: Vec<u64>) {
+        self.shared.move_late(id, paid);
     }
 
     /// Returns the pod's status as JSON. Works in any worker.

@@ -1,10 +1,12 @@
 //! The HTTP response for a request that no deployment admits.
 
 use super::{Candidate, Rejection, Selector, retry};
-use crate::Unit;
+use crate::layer::admission::deployment::Deployment;
 use crate::layer::price::blocked::Owner;
 use crate::layer::refusal::{self, Family, Refusal};
 use crate::layer::response::settlement::Outcome;
+use crate::layer::shortfall::Scope;
+use crate::{Claim, Denied, Unit};
 
 impl<'a, C, L, I> Selector<'a, C, L, I>
 where
@@ -34,8 +36,8 @@ where
             }
             Rejection::Denied(_, claim, denied) => {
                 let mut refusal = refusal::denied_in_flight(&denied, model, id, claim, deployment.meter.refundable());
-                if denied.by().unit() == Unit::Tokens && deployment.meter.counts().keeps_unused_output() {
-                    refusal.append("All of max_tokens counts against this limit, even if the response is shorter.");
+                if let Some(note) = deployment.counting_note(&denied) {
+                    refusal.append(note);
                 }
                 refusal
             }
@@ -66,5 +68,23 @@ where
         }
         refusal::set_wait(&mut refusal.headers, self.waited());
         Some(refusal)
+    }
+}
+
+impl Deployment {
+    /// Returns the message of this deployment's 429, for a host that sets `retry-after` from `denied` itself.
+    pub fn rejection_message(&self, denied: &Denied, model: &str, claim: Claim) -> String {
+        let scope = Scope::Deployment { refundable: self.meter.refundable().amount(denied.by().unit()) };
+        let id = self.handle.deployment();
+
+        let mut message = refusal::rate_limit_message(denied, model, scope, id, claim, denied.retry_after());
+        message.extend(self.counting_note(denied).into_iter().flat_map(|note| [" ", note]));
+        message
+    }
+
+    /// Returns a sentence that explains a requested amount which is far above the likely usage.
+    fn counting_note(&self, denied: &Denied) -> Option<&'static str> {
+        let counts_maximum = denied.by().unit() == Unit::Tokens && self.meter.counts().keeps_unused_output();
+        counts_maximum.then_some("All of max_tokens counts against this limit, even if the response is shorter.")
     }
 }
