@@ -78,6 +78,7 @@ class Gateway:
 
         async def app(scope, receive, send):
             await receive()
+            self.response = quotum._refusals.current.get()
             data = {"model": model, **CHAT, **more, "litellm_call_id": uuid.uuid4().hex}
             await self.callback.async_pre_call_hook(who or SimpleNamespace(), None, data, "acompletion")
             await asyncio.create_task(self.router.acompletion(**data))
@@ -284,7 +285,7 @@ def test_a_rotated_key_is_not_sent_to_a_requests_own_address(gateway):
 def test_a_queued_request_is_not_sent_to_a_deployment_that_is_gone(gateway, change):
     gateway.route(gateway.entry("chat"))
     error = asyncio.run(after_change(gateway, ["chat"], [gateway.entry("chat", **change)] if change else [], gateway.ask))
-    assert "changed or removed" in str(error) and error.headers["retry-after"] == "1"
+    assert "changed or removed" in str(error) and gateway.response.rejection.retry_after == 1
     assert gateway.received == ["chat"] and gateway.status()["pod"]["open"] == 0
 
 
@@ -477,8 +478,8 @@ def test_a_callers_rejection_covers_its_full_deployments(gateway, has_fallback):
 
     async def main():
         await gateway.ask(who=who)
-        with pytest.raises(litellm.RateLimitError, match="team") as rejected:
+        with pytest.raises(litellm.RateLimitError, match="team"):
             await gateway.ask(who=who)
-        assert (int(rejected.value.headers["retry-after"]) <= 120) == has_fallback
+        assert (gateway.response.rejection.retry_after <= 120) == has_fallback
 
     asyncio.run(main())

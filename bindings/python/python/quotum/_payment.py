@@ -235,11 +235,12 @@ class Payment:
         stream = self._stream
         return stream is not None and (stream.is_complete or self._is_drained or _streams.is_final_response(response))
 
-    def charge_failure(self, error: BaseException, logged: Sequence[int] | None = None) -> None:
+    def charge_failure(self, error: BaseException | None, logged: Sequence[int] | None = None, text_bytes: int = 0) -> None:
         """Charges what the upstream may have generated. Another attempt has to reserve again."""
-        if self._stream is None and not is_hang_up(error) and not self._is_background:
+        has_hung_up = error is not None and is_hang_up(error)
+        if self._stream is None and not has_hung_up and not self._is_background:
             self._stream = StreamTally(self._api)  # It costs as much as a stream that was stopped before any text.
-        self.charge_unfinished(logged)
+        self.charge_unfinished(logged, text_bytes)
 
     def charge_unfinished(self, logged: Sequence[int] | None = None, text_bytes: int = 0) -> None:
         """Charges a stream the pod's estimate, and any other request its bound.

@@ -66,8 +66,10 @@ __all__ = [
     "may_serve",
     "metadata_of_event",
     "parallel_counter",
+    "partial_usage",
     "picks_by_weight",
     "preferred_id",
+    "provider_error",
     "provider_response",
     "release_key_slot",
     "route",
@@ -80,6 +82,7 @@ __all__ = [
     "sums_rounds",
     "token_rate_limit_type",
     "try_all",
+    "watch_streams",
 ]
 
 _log = logging.getLogger("quotum")
@@ -646,6 +649,11 @@ install_middleware = _Question(
 )
 
 
+def watch_streams(api: str, ways: Sequence[Callable[[Any], None]], find_attempt: Any) -> None:
+    """Wraps LiteLLM's stream class for an API, in the first of these ways that works."""
+    _Question(f"a failed stream of {api} may keep its whole reservation", lambda _: None, *ways)(find_attempt)
+
+
 def carry(request: Mapping[str, Any], name: str, value: Any) -> None:
     """Attaches a value to a request for its success event, which runs later and in another task."""
     logged = request.get("litellm_logging_obj")
@@ -661,6 +669,16 @@ def carried(event: Mapping[str, Any], name: str) -> Any:
 def log_entry(request: Mapping[str, Any]) -> Mapping[str, Any]:
     """Returns what LiteLLM will pass to the request's success event. It changes while the request runs."""
     return getattr(request.get("litellm_logging_obj"), "model_call_details", None) or request
+
+
+def partial_usage(event: Mapping[str, Any]) -> Any:
+    """Returns LiteLLM's count of the tokens of a stream that has broken off, or None."""
+    return event.get("combined_usage_object")
+
+
+def provider_error(error: BaseException) -> BaseException:
+    """Returns the error inside the one with which a stream asks the router for a fallback."""
+    return getattr(error, "original_exception", None) or error
 
 
 def provider_response(request: Mapping[str, Any]) -> Any:

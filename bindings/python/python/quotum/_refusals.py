@@ -6,7 +6,7 @@ import contextvars
 import copy
 import math
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 import httpx
@@ -14,6 +14,9 @@ import litellm
 
 from . import _caller_limits, _private, _remaining
 from ._denied import Denied
+
+if TYPE_CHECKING:
+    from ._stream_failures import SentAttempt
 
 __all__ = ["Response", "current", "headers_of", "is_caller_rejection", "refusal"]
 
@@ -53,21 +56,34 @@ def headers_of(denied: Denied) -> dict[str, str]:
     return {name: quote(value, safe=_PRINTABLE) for name, value in headers.items()}
 
 
+def _message(denied: Denied) -> str:
+    """Returns a message with the time to retry. After a keepalive ping, a stream's client gets no headers of ours."""
+    message = f"{_PREFIX}{denied}"
+    if denied.retry_after is None or "try again in" in message.lower():
+        return message
+    return f"{message.removesuffix('.')}. Please try again in {max(1, math.ceil(denied.retry_after))}s."
+
+
 def refusal(model: str, denied: Denied, retry: bool = False, in_retry_loop: bool = False) -> litellm.RateLimitError:
     """Returns the exception for a rejection. LiteLLM passes it on at once, unless `retry` is set, and starts no cooldown.
 
-    Inside its retry loop LiteLLM would sleep for the `retry-after`, so only the client gets that header there.
+    A retry policy, a request's `num_retries` or a running retry loop makes LiteLLM retry anyway, and it would sleep for the
+    exception's `retry-after`. In the proxy, only the HTTP response therefore gets that header. A program without the proxy
+    gets it on the exception, unless `in_retry_loop` is set.
     """
-    message, limit = f"{_PREFIX}{denied}", _caller_limit(denied)
+    message, limit = _message(denied), _caller_limit(denied)
     error = _private.caller_rejection(message, model, *limit) if limit else None
     if error is None:
         response = httpx.Response(429, request=httpx.Request("POST", "https://quotum.invalid"))
         error = litellm.RateLimitError(message=message, llm_provider="", model=model, response=response)
     error.num_retries = 1 if retry else 0
     _private.spare_deployment(error)
+
+    http = current.get()
+    hides_time = in_retry_loop or http is not None
     headers = headers_of(denied)
-    error.headers = {name: value for name, value in headers.items() if not (in_retry_loop and name.startswith("retry-after"))}
-    if (http := current.get()) is not None:
+    error.headers = {name: value for name, value in headers.items() if not (hides_time and name.startswith("retry-after"))}
+    if http is not None:
         http.rejection = min(http.rejection or denied, denied, key=lambda it: it.retry_after or math.inf)
     return error
 
@@ -84,6 +100,8 @@ class Response:
         self.on_error: list[Callable[[], None]] = []
         self.remaining = _remaining.Headers()
         self._has_failed_briefly = False
+        # The request's latest attempt. The task that reads a stream does not share the context of the one that sent it.
+        self.attempt: SentAttempt | None = None
 
     def attempt_failed(self, error: BaseException) -> None:
         """Notes a provider's failure."""

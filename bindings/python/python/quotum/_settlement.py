@@ -20,12 +20,14 @@ from ._quotum import HeldSlot, Pod
 from ._sizing import Size
 
 __all__ = [
+    "FAILED_STREAMS",
     "LEARNS",
     "PAYING",
     "STASH",
     "Attempt",
     "carry_reservation",
     "forget_rounds",
+    "is_of_failed_stream",
     "may_have_generated",
     "outcome",
     "settle_callers",
@@ -44,6 +46,8 @@ _ROUNDS = "quotum_rounds"
 PAYING = "quotum_paying"
 # Carried if the deployment names its provider, whose headers are then read.
 LEARNS = "quotum_learns"
+# The reported usage, or None, of each of the call's streams that has failed and has been settled.
+FAILED_STREAMS = "quotum_failed_streams"
 
 # The calls whose output is audio, or the text of their audio. They have no output tokens unless they report some.
 _AUDIO_CALLS = ("speech", "transcription")
@@ -103,11 +107,26 @@ def usage_of_first_round(kwargs: Mapping[str, Any]) -> Any:
         return None
 
 
-def usage_of_event(event: Mapping[str, Any]) -> dict[str, Any]:
+def usage_of_event(event: Mapping[str, Any], response: Any = None) -> Any:
     """Returns the usage of a success event: LiteLLM's totals, with the response's details."""
+    if _private.carried(event, FAILED_STREAMS):
+        # LiteLLM 1.106 logs the failed stream's usage in place of this one's, and later versions may add the two.
+        own = usage_of_response(getattr(response, "response", response))
+        if _unreserved.tokens_of(own) is not None:
+            return own
+
     logged = event.get("standard_logging_object") or {}
     totals = {name: logged.get(name) for name in ("prompt_tokens", "completion_tokens", "total_tokens")}
     return {**((logged.get("metadata") or {}).get("usage_object") or {}), **totals}
+
+
+def is_of_failed_stream(event: Mapping[str, Any], response: Any) -> bool:
+    """LiteLLM 1.106 logs a failed Messages stream as a success, with the reservations of the attempt that runs by then."""
+    reports = _private.carried(event, FAILED_STREAMS)
+    if not reports:
+        return False
+    tokens = _unreserved.tokens_of(usage_of_response(response))
+    return tokens is not None and tokens in reports
 
 
 def settle_deployment(pod: Pod, number: int, usage: Any) -> bool:
@@ -137,7 +156,7 @@ def settle_logged_deployment(pod: Pod, event: Mapping[str, Any], response: Any) 
         # A stream passes no other hook after its response.
         pod.told(number, _private.told_in_event(logged))
 
-    if settle_deployment(pod, number, usage_of_event(event)):
+    if settle_deployment(pod, number, usage_of_event(event, response)):
         # If the usage is the sum of all rounds, the earlier ones count only as requests.
         rounds = _private.carried(event, _ROUNDS) or ()
         for earlier in rounds if _private.sums_rounds() else ():
@@ -152,7 +171,7 @@ def settle_logged_callers(pod: Pod, event: Mapping[str, Any], response: Any) -> 
     """Settles the caller's reservations that a success event carries."""
     paying = _private.carried(event, PAYING) or ()
     payment = _payment.find(paying)
-    usage = usage_of_event(event)
+    usage = usage_of_event(event, response)
 
     has_hung_up = _private.has_hung_up(event) and not _is_cached(event)
     if has_hung_up and payment is None:

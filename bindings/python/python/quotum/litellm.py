@@ -23,6 +23,7 @@ import multiprocessing.util
 import os
 import random
 import threading
+import weakref
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
@@ -33,7 +34,7 @@ import litellm
 import openai.resources  # noqa: F401
 from litellm.integrations.custom_logger import CustomLogger
 
-from . import _callers, _caller_limits, _calls, _candidates, _declarations, _free_calls, _in_flight, _late, _middleware, _notices, _parallel, _payment, _private, _refusals, _request_body, _routers, _settlement, _shared_upstreams, _shutdown, _sizing, _stream_finalizer, _sync, _unreserved, _waiting, _watch, _websocket
+from . import _callers, _caller_limits, _calls, _candidates, _declarations, _free_calls, _in_flight, _late, _middleware, _notices, _parallel, _payment, _private, _refusals, _request_body, _routers, _settlement, _shared_upstreams, _shutdown, _sizing, _stream_failures, _stream_finalizer, _stream_watch, _sync, _unreserved, _waiting, _watch, _websocket
 from ._candidates import id_of as _id, order_of as _order
 from ._refusals import refusal as _refusal
 from ._denied import Denied
@@ -71,6 +72,8 @@ _takes_slot: _calls.Variable[bool] = _calls.Variable(True)
 _rejected: _calls.Variable[tuple[Denied, str] | None] = _calls.Variable(None)
 # What the request holds of its caller's limits, through all of its attempts.
 _paying: _calls.Variable[_payment.Payment | None] = _calls.Variable(None)
+
+_sent: _calls.Variable[_stream_failures.SentAttempt | None] = _calls.Variable(None)
 
 
 class Callback(CustomLogger):
@@ -333,6 +336,7 @@ class Callback(CustomLogger):
         _rejected.set(None)
         _check_client(model)
         _in_flight.supersede(call.kwargs)
+        _stream_failures.supersede(call.kwargs)
         await self._pay_for_retry(model, waits=True)
         try:
             return await self._filter(call)
@@ -436,6 +440,7 @@ class Callback(CustomLogger):
         await self._before_sending(kwargs, about, call_type)
         if (payment := _paying.get()) is not None:
             _private.carry(kwargs, _PAYING, payment.held)
+        self._expect_stream(kwargs.get("litellm_logging_obj"), _attempt.get(), payment)
         try:
             return self._journey().changes.updated(self._names.get(str(about.get("original_model_id") or about.get("id")), ""), kwargs)
         except Denied as denied:
@@ -443,6 +448,26 @@ class Callback(CustomLogger):
                 attempt.sent = False
             self._supersede()
             raise _refusal(model, denied) from None
+
+    def _expect_stream(self, log: Any, attempt: _Attempt | None, payment: _payment.Payment | None) -> None:
+        """Lets the stream that this attempt may open settle its reservations if it fails."""
+        if log is None:
+            return
+        response = _refusals.current.get() if _calls.is_request() else None
+        # A cycle through the logging object would keep the request's body in memory.
+        find_response = weakref.ref(response) if response is not None else lambda: None
+
+        def on_error(error: BaseException) -> None:
+            if (http := find_response()) is not None:
+                http.attempt_failed(error)
+            if attempt is not None:
+                self._tell(attempt, _private.provider_error(error))
+
+        sent = _stream_failures.SentAttempt(self.pod, log, attempt.number if attempt else None, payment, on_error)
+        _stream_failures.attach(log, sent)
+        _sent.set(sent)
+        if response is not None:
+            response.attempt = sent
 
     async def _before_sending(self, kwargs: dict[str, Any], about: Mapping[str, Any], call_type: Any) -> None:
         embeds = not _calls.is_request() and "embedding" in str(call_type)
@@ -658,13 +683,19 @@ class Callback(CustomLogger):
     def log_failure_event(self, kwargs: Any, response_obj: Any, start_time: Any, end_time: Any) -> None:
         if _private.carried(kwargs, _SYNC):
             number, error = _private.carried(kwargs, _STASH), kwargs.get("exception")
-            self._tell(_Attempt(number, self._names.get(_private.deployment_of_event(kwargs), ""), math.inf), error)
-            self.pod.ended(number, _outcome(error))
+            if not _stream_failures.is_watched(kwargs, number):
+                self._tell(self._sync_attempt(kwargs), error)
+                self.pod.ended(number, _outcome(error))
             _sync.release(number)
+
+    def _sync_attempt(self, event: Mapping[str, Any]) -> _Attempt:
+        return _Attempt(_private.carried(event, _STASH), self._names.get(_private.deployment_of_event(event), ""), math.inf)
 
     def _settle_event(self, kwargs: Any, response_obj: Any) -> None:
         number, logged = _private.carried(kwargs, _STASH), kwargs.get("standard_logging_object") or {}
         try:
+            if _settlement.is_of_failed_stream(kwargs, response_obj):
+                return
             name = self._names.get(str(logged.get("model_id")), "")
             # LiteLLM logs some calls twice, in two threads.
             if number is None and _is_limited(self._limits.get(name, ())) and _unreserved.has_run_model(kwargs) and kwargs.setdefault("quotum_charged", mark := random.random()) == mark:
@@ -719,6 +750,8 @@ class Callback(CustomLogger):
         _calls.select_request()
         attempt, payment = _attempt.get(), _paying.get()
         self._journey().release()
+        if (response := _refusals.current.get()) is not None and response.attempt is not None:
+            response.attempt.request_failed(original_exception)
         outcome = _outcome(original_exception) if attempt is None or attempt.sent else "unsent"
         if attempt is not None:
             self.pod.ended(attempt.number, outcome)
@@ -728,12 +761,12 @@ class Callback(CustomLogger):
         has_streamed = getattr(partial, "completion_tokens", 0) or (payment is not None and payment.has_streamed())
         if payment is not None and _refusals.is_caller_rejection(original_exception):
             payment.refund_unless_attempted()
-        if payment is not None and payment.is_sent and (has_streamed or _settlement.may_have_generated(original_exception)):
+        if payment is not None and payment.is_sent and not payment.is_used and (has_streamed or _settlement.may_have_generated(original_exception)):
             payment.charge_failure(original_exception, _unreserved.tokens_of(partial))
         else:
             _caller_limits.end(self.pod, _held(payment), "rejected")
         _paying.set(None)
-        if (response := _refusals.current.get()) is not None:
+        if response is not None:
             await response.failed_with(original_exception, self._journey().has_cooldown)
 
 
@@ -915,9 +948,22 @@ def _active() -> Callback | None:
     return next((one for one in litellm.callbacks if isinstance(one, Callback)), None)
 
 
+def _attempt_of_stream(log: Any) -> _stream_failures.SentAttempt | None:
+    if log is None:
+        return _sent.get()
+    # A synchronous call passes no hook that gets its logging object.
+    event = getattr(log, "model_call_details", None)
+    if isinstance(event, dict) and _private.carried(event, _SYNC) and (hooks := _active()) is not None:
+        attempt = hooks._sync_attempt(event)
+        if not _stream_failures.is_watched(event, attempt.number):
+            hooks._expect_stream(log, attempt, None)
+    return _stream_failures.attempt_of(log)
+
+
 handler = Callback()
 _inherited: list[Pod] = []
 os.register_at_fork(before=lambda: handler._declaring.acquire(), after_in_parent=lambda: handler._declaring.release(), after_in_child=_after_fork)
 if not _private.is_collector():
     _routers.track(lambda: handler._watcher.start_in_thread())
 _sync.install(_active)
+_stream_watch.install(_attempt_of_stream)

@@ -82,8 +82,6 @@ def test_a_stopped_stream_costs_its_estimate(fleet, path, model, expected):
 @pytest.mark.parametrize("fault", ["cut", "error-event"])
 @pytest.mark.parametrize(("path", "model", "expected"), [*ROUTES, (RESPONSES, "gpt", ESTIMATED)])
 def test_a_broken_stream_costs_its_estimate(fleet, path, model, expected, fault):
-    if expected == BOUND and fault == "error-event":
-        expected = REPORTED  # LiteLLM passes Anthropic's error event on, and logs a success.
     assert charge(fleet, path, model, False, fault=fault) in expected
 
 

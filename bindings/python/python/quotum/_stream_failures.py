@@ -1,0 +1,185 @@
+"""The settlement of a stream that fails while LiteLLM reads it (docs/decisions/0115).
+
+Invariant: a stream belongs to the attempt that was being sent when it was opened. Its failure never ends a later one.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import logging
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, NamedTuple
+
+import litellm
+
+from . import _caller_limits, _private, _settlement, _unreserved
+from ._payment import Payment
+from ._quotum import Pod
+
+__all__ = ["Progress", "SentAttempt", "attach", "attempt_of", "guarded", "is_watched", "supersede"]
+
+_log = logging.getLogger("quotum")
+
+# The attribute of LiteLLM's logging object that holds the latest attempt. All tasks of a call share that object.
+_ATTRIBUTE = "_quotum_attempt"
+# Carried to the log event: the number of the reservation whose stream is being watched.
+_WATCHED = "quotum_watched"
+
+
+@contextlib.contextmanager
+def guarded() -> Iterator[None]:
+    """Keeps an error of quotum's from replacing the provider's."""
+    try:
+        yield
+    except Exception:
+        _log.exception("Cannot settle a failed stream. Its full reservation stays charged.")
+
+
+class Progress(NamedTuple):
+    """What a provider has sent before its stream failed."""
+
+    # The generated text, reasoning and tool arguments.
+    text: str = ""
+    # The usage that the provider has reported. Its output may lag behind the text.
+    usage: _unreserved.Tokens | None = None
+
+    def has_output(self) -> bool:
+        # Anthropic reports one output token before it has generated any.
+        return bool(self.text) or (self.usage is not None and self.usage[2] > 1)
+
+
+class SentAttempt:
+    """An attempt's reservations at its deployment and in its caller's limits, and the streams that it has opened."""
+
+    def __init__(
+        self, pod: Pod, log: Any, number: int | None, payment: Payment | None, on_error: Callable[[BaseException], None]
+    ) -> None:
+        """`on_error` gets the provider's error while the reservations are still open."""
+        self._pod = pod
+        self._number = number
+        self._payment = payment
+        self._on_error = on_error
+        self._event = log.model_call_details
+        self.trace_id = getattr(log, "litellm_trace_id", None)
+        # Older versions of LiteLLM leave an earlier attempt's count in the log entry.
+        self._earlier_count = _private.partial_usage(self._event)
+        self._streams: list[Callable[[], Progress | None]] = []
+        self._is_over = False
+
+    def add_stream(self, read_progress: Callable[[], Progress | None]) -> None:
+        """`read_progress` returns None if the stream no longer exists."""
+        self._streams.append(read_progress)
+        self._event[_WATCHED] = self._number
+
+    def fail(self, error: BaseException | None) -> None:
+        """Settles an attempt whose stream has failed. Without an error, LiteLLM has dropped it for another reason."""
+        if self._streams:
+            self.abort(error)
+
+    @guarded()
+    def abort(self, error: BaseException | None) -> None:
+        """Like `fail`, but also for an attempt that is still waiting for its stream."""
+        # The log event settles a stream that its client has left.
+        if self._is_over or _private.has_hung_up(self._event):
+            return
+        self._is_over = True
+
+        progress = self._progress() or Progress()
+        self._event[_settlement.FAILED_STREAMS] = (*self._failed_streams(), progress.usage)
+        if error is not None:
+            self._on_error(error)
+        if self._number is not None:
+            self._settle_deployment(self._number, error, progress)
+        if self._payment is not None and not self._payment.is_used:
+            self._settle_caller(self._payment, error, progress)
+
+    def request_failed(self, error: BaseException) -> None:
+        """Handles a request's final error. It need not be the provider's: a guardrail may reject a complete stream."""
+        if not _caller_limits.is_hang_up(error):
+            self.fail_if_empty(error if _settlement.may_have_generated(error) else None)
+
+    @guarded()
+    def fail_if_empty(self, error: BaseException | None) -> None:
+        progress = None if self._is_over else self._progress()
+        if progress is not None and not progress.has_output():
+            self.fail(error)
+
+    @guarded()
+    def complete(self) -> None:
+        """Settles a complete stream that follows a failed one, because LiteLLM 1.106 logs only one of the two."""
+        if self._is_over or not self._failed_streams():
+            return
+        progress = self._progress()
+        if progress is None or progress.usage is None:
+            return
+        self._is_over = True
+
+        prompt, cached, completion, total = progress.usage
+        if self._number is not None:
+            self._pod.used(self._number, prompt, completion, total, cached)
+        if self._payment is not None:
+            _caller_limits.settle(self._pod, self._payment.held, prompt, cached, completion, total)
+
+    def _failed_streams(self) -> tuple[_unreserved.Tokens | None, ...]:
+        return _private.carried(self._event, _settlement.FAILED_STREAMS) or ()
+
+    def _progress(self) -> Progress | None:
+        """Returns the progress of the most advanced stream, because LiteLLM nests them. None if it is unknown."""
+        found = [progress for read_progress in self._streams if (progress := read_progress()) is not None]
+        best = max(found, key=lambda progress: (len(progress.text), progress.usage is not None), default=None)
+        is_complete = len(found) == len(self._streams)
+        return best if is_complete or (best is not None and best.has_output()) else None
+
+    def _usage(self, progress: Progress) -> _unreserved.Tokens | None:
+        count = _private.partial_usage(self._event)
+        return progress.usage or (None if count is self._earlier_count else _unreserved.tokens_of(count))
+
+    def _settle_deployment(self, number: int, error: BaseException | None, progress: Progress) -> None:
+        if not progress.has_output():
+            outcome = "failed" if error is None else _settlement.outcome(error)
+            self._pod.ended(number, outcome)
+            return
+
+        usage = self._usage(progress)
+        if usage is None or not usage[0]:
+            self._pod.unreported(number, json.dumps({"choices": [{"message": {"content": progress.text}}]}))
+            return
+
+        prompt, cached, completion, _ = usage
+        # LiteLLM's counter can be turned off. Most tokens are longer than two bytes.
+        counted = litellm.token_counter(text=progress.text) or _size(progress.text) // 2
+        completion = max(completion, counted)
+        self._pod.used(number, prompt, completion, prompt + completion, cached)
+
+    def _settle_caller(self, payment: Payment, error: BaseException | None, progress: Progress) -> None:
+        payment.is_used = True
+        if progress.has_output() or (error is not None and _settlement.may_have_generated(error)):
+            payment.charge_failure(error, self._usage(progress), _size(progress.text))
+        else:
+            _caller_limits.end(self._pod, payment.held, "rejected")
+
+
+def _size(text: str) -> int:
+    return len(text.encode(errors="replace"))
+
+
+def attach(log: Any, attempt: SentAttempt | None) -> None:
+    """Makes an attempt the owner of the streams that are opened with this logging object from now on."""
+    setattr(log, _ATTRIBUTE, attempt)
+
+
+def attempt_of(log: Any) -> SentAttempt | None:
+    return getattr(log, _ATTRIBUTE, None)
+
+
+def supersede(kwargs: Mapping[str, Any]) -> None:
+    """Ends the stream that a call's next attempt replaces. The router may drop a stream that has raised no error."""
+    attempt = attempt_of(kwargs.get("litellm_logging_obj"))
+    if attempt is not None:
+        attempt.fail(litellm.Timeout("LiteLLM has given up on the stream", model="", llm_provider=""))
+
+
+def is_watched(event: Mapping[str, Any], number: int) -> bool:
+    """Whether a reservation's stream reports its own failure."""
+    return bool(_private.carried(event, _WATCHED) == number)
