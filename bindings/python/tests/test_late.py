@@ -78,3 +78,15 @@ def test_a_rejection_names_the_limit_the_usage_and_the_requested_amount(program)
     message = r"quotum: Rate limit reached for chat \(deployment east\) on tokens per day: Limit 900, Used 500, Requested 500\."
     with pytest.raises(litellm.RateLimitError, match=message + " Please try again in .* All of max_tokens counts"):
         asyncio.run(main())
+
+
+def test_a_request_that_reserves_again_is_rejected_under_its_own_model(program, monkeypatch):
+    router = program.route(program.entry("east", "chat", tpd=100_000))
+
+    async def overdraw(_):
+        monkeypatch.setattr("quotum._settlement.time", SimpleNamespace(time=lambda: time.time() + 86_400))
+        program.callback.pod.charge("east", "[]", (200_000, 0, 0, 200_000))
+
+    litellm.callbacks.insert(0, BeforeSending(overdraw))
+    with pytest.raises(litellm.RateLimitError, match=r"Rate limit reached for chat \(deployment east\)"):
+        asyncio.run(router.acompletion("chat", **CHAT))

@@ -542,7 +542,9 @@ class Callback(CustomLogger):
             _sizing.remember_mcp_tools(journey.announced[1], kwargs)
         else:
             journey.announced = call_type, kwargs
-        return self._sizer(str(kwargs.get("model")), kwargs, kwargs.get("messages"), embeds).as_given()
+        # A rejection names this model. By now, `kwargs` has the provider's name in place of the client's.
+        model = journey.call.model if journey.call.deployments else str(kwargs.get("model"))
+        return self._sizer(model, kwargs, kwargs.get("messages"), embeds).as_given()
 
     def _sizer(self, model: str, kwargs: Mapping[str, Any], messages: list[Any] | None, embeds: bool = False) -> _sizing.Sizer:
         return _sizing.Sizer(model, kwargs, messages, self._journey().bodies, embeds)
