@@ -32,6 +32,7 @@ mod fault;
 mod fleet;
 mod in_flight;
 mod jobs;
+mod judge;
 mod known_waste;
 mod life;
 mod lost_pods;
@@ -56,6 +57,7 @@ mod tenants;
 mod together;
 mod trace;
 mod traffic;
+mod verdict;
 mod waste;
 mod workload;
 

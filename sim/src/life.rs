@@ -16,7 +16,7 @@ pub(crate) struct Life {
     pub(crate) linger: Micros,
     /// Whether one pod gets sick, and teams send requests meanwhile.
     pub(crate) has_sickness: bool,
-    /// Set in the scenario `life-outages`, which has its own oracle.
+    /// Set in the scenarios of the presets, whose results go to the judge.
     pub(crate) outages: Option<Outages>,
     /// Each begins when the one before it has ended. The run ends with the last.
     pub(crate) actions: VecDeque<Action>,
@@ -74,6 +74,12 @@ pub(crate) struct Outages {
     pub(crate) edit: Option<Edit>,
     /// Whether the provider reports half of the fixed window's limit.
     pub(crate) has_learned_limit: bool,
+    /// Whether the day is released in steps.
+    pub(crate) is_gradual: bool,
+    /// Whether large requests run for up to 20 s, and use more or less than they have reserved.
+    pub(crate) has_long_responses: bool,
+    /// Whether the first pods run without the preset, until [`Outage::AddPreset`].
+    pub(crate) adds_preset: bool,
 }
 
 /// The one edit of a run. It results in the limits of the scenario `life`.
@@ -93,13 +99,13 @@ pub(crate) enum EditKind {
     /// The amount is doubled.
     Raised,
     NewDeployment,
+    /// The amount is halved.
+    Lowered,
+    /// The amount is raised tenfold, and a second edit takes that back.
+    Reverted,
 }
 
-impl EditKind {
-    pub(crate) const ALL: [Self; 4] = [Self::Added, Self::Replaced, Self::Raised, Self::NewDeployment];
-}
-
-/// The actions of the scenario `life-outages`. Pods are named by their address numbers.
+/// The actions of the scenarios of the presets. Pods are named by their address numbers.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Outage {
     Start(usize),
@@ -118,6 +124,10 @@ pub(crate) enum Outage {
     /// Pods that start or reload from now on get the edited limits.
     Edit,
     Reload(usize),
+    /// Pods that start from now on have the preset.
+    AddPreset,
+    /// The machines reboot while no pod runs.
+    Reboot,
     AwaitExits,
     /// Waits until no event explains a rejection.
     AwaitCalm,
@@ -125,6 +135,8 @@ pub(crate) enum Outage {
     Take {
         percent: u64,
     },
+    /// A client at every pod takes all that it can get of each of those limits.
+    Overload,
     /// Ends the light traffic, and takes all slots.
     TakeSlots,
     End,

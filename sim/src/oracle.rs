@@ -100,11 +100,16 @@ pub(crate) struct Figures {
     pub(crate) over_limit_max: f64,
     pub(crate) over_limit_sum: f64,
     pub(crate) over_limit_count: u64,
+    /// The admissions that the judge holds to a limit.
+    pub(crate) judged_admissions: u64,
+    /// The requests that were rejected twice, and those of them that the judge checks.
+    pub(crate) final_rejections: u64,
+    pub(crate) judged_rejections: u64,
 }
 
 impl Figures {
     /// Returns each field as 64 bits, for lossless serialization.
-    pub(crate) fn to_bits(self) -> [u64; 13] {
+    pub(crate) fn to_bits(self) -> [u64; 16] {
         [
             self.windows,
             self.admitted,
@@ -119,12 +124,16 @@ impl Figures {
             self.over_limit_max.to_bits(),
             self.over_limit_sum.to_bits(),
             self.over_limit_count,
+            self.judged_admissions,
+            self.final_rejections,
+            self.judged_rejections,
         ]
     }
 
-    pub(crate) fn from_bits(bits: [u64; 13]) -> Self {
+    pub(crate) fn from_bits(bits: [u64; 16]) -> Self {
         let [windows, admitted, offered, rejected, wrongful, rest @ ..] = bits;
-        let [measured_offered, measured_wrongful, overshoot, uncovered, bound, most, sum, count] = rest;
+        let [measured_offered, measured_wrongful, overshoot, uncovered, bound, most, sum, count, judged @ ..] = rest;
+        let [judged_admissions, final_rejections, judged_rejections] = judged;
         Self {
             windows,
             admitted,
@@ -139,6 +148,9 @@ impl Figures {
             over_limit_max: f64::from_bits(most),
             over_limit_sum: f64::from_bits(sum),
             over_limit_count: count,
+            judged_admissions,
+            final_rejections,
+            judged_rejections,
         }
     }
 }

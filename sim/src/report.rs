@@ -26,6 +26,9 @@ pub(crate) struct Summary {
     efficiencies: Vec<f64>,
     components: Vec<f64>,
     wrongful: Vec<f64>,
+    /// For each seed, the fraction of admissions that was judged, and that of final rejections.
+    judged_admissions: Vec<f64>,
+    judged_rejections: Vec<f64>,
     pub(crate) measured_over_bound: f64,
     pub(crate) simulated_seconds: f64,
     pub(crate) wall_seconds: f64,
@@ -83,6 +86,12 @@ impl Summary {
             self.wrongful.push(figures.measured_wrongful as f64 / figures.measured_offered as f64);
         }
         self.measured_over_bound = self.measured_over_bound.max(figures.measured_over_bound);
+        if figures.judged_admissions > 0 {
+            self.judged_admissions.push(figures.judged_admissions as f64 / figures.admitted as f64);
+        }
+        if figures.final_rejections > 0 {
+            self.judged_rejections.push(figures.judged_rejections as f64 / figures.final_rejections as f64);
+        }
 
         self.admitted += figures.admitted;
         for wait in &outcome.waits {
@@ -123,6 +132,16 @@ impl Summary {
         let efficiencies = [
             ("mean efficiency", &self.efficiencies, requires.efficiency),
             ("mean efficiency of components", &self.components, requires.efficiency_of_components),
+            (
+                "the fraction of judged admissions",
+                &self.judged_admissions,
+                requires.judged.map_or(0.0, |it| it.admissions),
+            ),
+            (
+                "the fraction of judged rejections",
+                &self.judged_rejections,
+                requires.judged.map_or(0.0, |it| it.rejections),
+            ),
         ];
         for (what, values, least) in efficiencies {
             if let Some((mean, margin)) = mean(values).zip(margin_of_error(values))
@@ -184,6 +203,8 @@ impl Summary {
             self.measured_over_bound, self.simulated_seconds, self.wall_seconds
         );
         let _ = write!(text, ",\"missed_goals\":{}", self.missed_goals);
+        let _ = write!(text, ",\"judged_admissions\":{}", number(mean(&self.judged_admissions)));
+        let _ = write!(text, ",\"judged_rejections\":{}", number(mean(&self.judged_rejections)));
 
         let counts = |counts: &BTreeMap<&str, u64>| {
             let each: Vec<String> = counts.iter().map(|(name, count)| format!("\"{name}\":{count}")).collect();
@@ -212,10 +233,20 @@ impl Summary {
         self.over_limit_sum / self.over_limit_count.max(1) as f64
     }
 
-    /// Returns a line for each allowance and check of budgets and slots, with the number of seeds in which it applied.
+    /// Returns a line for each allowance and check of budgets and slots, with the number of seeds in which it applied,
+    /// and one with the fractions of requests that were judged.
     pub(crate) fn case_lines(&self) -> impl Iterator<Item = String> + '_ {
         let cases = self.reached.iter().filter(|(what, _)| what.starts_with("budget:") || what.starts_with("slots:"));
-        cases.map(|(what, seeds)| format!("{seeds:>27} seeds  {what}"))
+        let judged = mean(&self.judged_admissions).map(|admissions| {
+            let rejections = mean(&self.judged_rejections).unwrap_or(0.0);
+            format!(
+                "{:>27} {:.1}% of admissions, {:.1}% of final rejections",
+                "judged",
+                admissions * 100.0,
+                rejections * 100.0
+            )
+        });
+        cases.map(|(what, seeds)| format!("{seeds:>27} seeds  {what}")).chain(judged)
     }
 
     /// Returns a human-readable summary line.

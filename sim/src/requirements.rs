@@ -22,11 +22,20 @@ pub(crate) struct Requires {
     pub(crate) wrongful: Option<f64>,
     /// Coverage: named cases, each with the minimum fraction of seeds in which it must occur.
     pub(crate) sometimes: &'static [(&'static str, f64)],
+    pub(crate) judged: Option<Judged>,
+}
+
+/// The minimum mean fractions of requests to which the judge applies a rule.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Judged {
+    pub(crate) admissions: f64,
+    /// Of the requests that were rejected twice.
+    pub(crate) rejections: f64,
 }
 
 impl Requires {
     pub(crate) const NOTHING: Self =
-        Self { efficiency: 0.0, efficiency_of_components: 0.0, wrongful: None, sometimes: &[] };
+        Self { efficiency: 0.0, efficiency_of_components: 0.0, wrongful: None, sometimes: &[], judged: None };
 }
 
 pub(crate) fn mean(values: &[f64]) -> Option<f64> {

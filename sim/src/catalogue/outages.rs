@@ -1,39 +1,99 @@
-//! Edits, restarts and failures in a fleet with `preset: whole_limit` and every kind of limit, as in the scenario `life`.
+//! Edits, restarts and failures in a fleet with a preset and every kind of limit. The judge checks the results.
+//!
+//! Invariant: the plans of `life-outages` never change, because its regression seeds depend on them. Each addition
+//! draws from a stream of its own, or only if it is selected.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use quotum::ledger::{Directory, RosterSettings};
+use quotum::ledger::{Directory, FirstWindow, OnSilence, RosterSettings};
 use quotum::{Preset, Quota};
 
 use super::{SECOND, base_plan};
 use crate::Micros;
 use crate::life::{Action, Edit, EditKind, Life, Outage, Outages};
 use crate::lost_pods::{RemoteName, Sites};
-use crate::requirements::Requires;
+use crate::requirements::{Judged, Requires};
 use crate::rng::Rng;
 use crate::scenario::{Plan, Scenario};
 
-pub(super) const SCENARIOS: &[Scenario] = &[Scenario {
-    name: "life-outages",
-    description: "with whole_limit, no edit, restart or lost pod closes a limit, and only unheard usage is spent again",
-    default_seeds: 40,
-    twice_every: 20,
-    draw,
-    requires: Requires { sometimes: SOMETIMES, ..Requires::NOTHING },
-}];
+pub(super) const SCENARIOS: &[Scenario] = &[
+    Scenario {
+        name: "whole-limit",
+        description: "whole_limit keeps both rules of the guarantees through overload, edits and overlapping faults",
+        default_seeds: 20,
+        twice_every: 200,
+        draw: |seed| draw(seed, Preset::WholeLimit, Additions::draw(seed)),
+        requires: Requires {
+            sometimes: SOMETIMES,
+            judged: Some(Judged { admissions: 0.95, rejections: 0.5 }),
+            ..Requires::NOTHING
+        },
+    },
+    Scenario {
+        name: "never-exceed",
+        description: "never_exceed has no excess in the same plans, serves what reachable pods own, and takes over nothing",
+        default_seeds: 8,
+        twice_every: 200,
+        draw: |seed| draw(seed, Preset::NeverExceed, Additions::draw(seed)),
+        requires: Requires { judged: Some(Judged { admissions: 0.95, rejections: 0.02 }), ..Requires::NOTHING },
+    },
+    Scenario {
+        name: "life-outages",
+        description: "whole-limit with one fault at a time and little overload, for its regression seeds",
+        default_seeds: 1,
+        twice_every: 20,
+        draw: |seed| draw(seed, Preset::WholeLimit, Additions::default()),
+        requires: Requires::NOTHING,
+    },
+];
 
 const SOMETIMES: &[(&str, f64)] = &[
     ("quota was taken over", 0.7),
     ("a limit was used up", 0.7),
-    ("unheard usage was spent again", 0.05),
     ("all pods restarted with state", 0.1),
     ("two pods took over from each other", 0.005),
 ];
 
 const DAY: Micros = 86_400 * SECOND;
 
+/// The kinds of edit whose draw is part of the plans of `life-outages`.
+const FIRST_EDITS: [EditKind; 4] = [EditKind::Added, EditKind::Replaced, EditKind::Raised, EditKind::NewDeployment];
+
+/// What makes a plan harsher than those of `life-outages`.
+#[derive(Clone, Copy, Debug, Default)]
+struct Additions {
+    is_gradual: bool,
+    /// Replaces the kind of the plan's edit.
+    edit: Option<EditKind>,
+    /// Cuts are longer and more frequent, and every pod is overloaded during and just after them.
+    overloads: bool,
+    /// Pods crash or are replaced during a cut.
+    overlaps: bool,
+    has_long_responses: bool,
+    reboots: bool,
+    adds_preset: bool,
+}
+
+impl Additions {
+    fn draw(seed: u64) -> Self {
+        let mut rng = Rng::stream(seed, "additions");
+        Self {
+            is_gradual: rng.chance(0.5),
+            edit: rng.pick(&[None, None, Some(EditKind::Lowered), Some(EditKind::Reverted)]),
+            overloads: rng.chance(0.6),
+            overlaps: rng.chance(0.4),
+            has_long_responses: rng.chance(0.3),
+            reboots: rng.chance(0.5),
+            adds_preset: rng.chance(0.15),
+        }
+    }
+}
+
 struct Draft {
+    additions: Additions,
+    /// Without this preset, a new pod waits for a silent one for good, so a rollout would never end.
+    is_whole_limit: bool,
     rng: Rng,
     actions: VecDeque<Action>,
     /// The address numbers of the running pods, from the oldest.
@@ -44,23 +104,47 @@ struct Draft {
     has_dns: bool,
 }
 
-fn draw(seed: u64) -> Plan {
+fn draw(seed: u64, preset: Preset, additions: Additions) -> Plan {
+    let is_whole_limit = preset == Preset::WholeLimit;
+    let additions = Additions { adds_preset: additions.adds_preset && is_whole_limit, ..additions };
+
     let mut rng = Rng::stream(seed, "life-outages");
     let pods = rng.pick(&[1, 1, 2, 2, 3, 3, 3, 4, 5]);
     let window_s = rng.pick(&[30, 60, 60]);
     let mut plan = base_plan(seed, &mut rng, pods, window_s);
     plan.quotas = vec![Quota::tokens(120_000).per(Duration::from_secs(window_s))];
     plan.end = 3_600 * SECOND;
-    configure_fleet(&mut plan, &mut rng);
+    configure_fleet(&mut plan, &mut rng, preset);
+    if additions.has_long_responses {
+        plan.drain = 30 * SECOND;
+    }
 
     let has_sites = plan.uses_headless_service() && pods > 1 && rng.chance(0.2);
     let of_slot = Vec::from_iter((0..pods).map(|slot| if has_sites { slot % 2 } else { 0 }));
-    let edit = rng.chance(0.6).then(|| Edit { kind: rng.pick(&EditKind::ALL), limits: rng.next() | rng.next() });
-    let outages = Outages { edit, has_learned_limit: window_s == 60 && rng.chance(0.2) };
+    let edit = rng.chance(0.6).then(|| Edit { kind: rng.pick(&FIRST_EDITS), limits: rng.next() | rng.next() });
+    let edit = edit.map(|edit| Edit { kind: additions.edit.unwrap_or(edit.kind), ..edit });
+    let outages = Outages {
+        edit,
+        has_learned_limit: window_s == 60 && rng.chance(0.2),
+        is_gradual: additions.is_gradual,
+        has_long_responses: additions.has_long_responses,
+        adds_preset: additions.adds_preset,
+    };
+    if additions.is_gradual {
+        // The run starts shortly before a release step.
+        plan.phase = rng.between(1, 80) * 600 * SECOND - rng.below(120 * SECOND);
+    }
 
-    let has_dns = plan.uses_headless_service();
-    let mut draft = Draft { rng, actions: VecDeque::new(), running: Vec::from_iter(0..pods), of_slot, has_dns };
-    draft.live(edit.is_some());
+    let mut draft = Draft {
+        additions,
+        is_whole_limit,
+        rng,
+        actions: VecDeque::new(),
+        running: Vec::from_iter(0..pods),
+        of_slot,
+        has_dns: plan.uses_headless_service(),
+    };
+    draft.live(edit.map(|edit| edit.kind));
 
     let Draft { of_slot, actions, mut rng, .. } = draft;
     let delay = rng.pick(&[1_000, 40_000]);
@@ -76,14 +160,23 @@ fn draw(seed: u64) -> Plan {
     Plan { life: Some(life), ..plan }
 }
 
-fn configure_fleet(plan: &mut Plan, rng: &mut Rng) {
+fn configure_fleet(plan: &mut Plan, rng: &mut Rng, preset: Preset) {
     let directory = match plan.slots {
         1 => rng.pick(&[Directory::Alone, Directory::Name]),
         _ => rng.pick(&[Directory::Static, Directory::Name]),
     };
     plan.settings = RosterSettings { directory, patience: Duration::from_secs(15), ..RosterSettings::default() };
-    plan.preset = Some(Preset::WholeLimit);
-    plan.wait = Preset::WholeLimit.policy().wait;
+    if preset == Preset::NeverExceed {
+        plan.settings.first_window = FirstWindow::Wait;
+        plan.settings.on_silence = OnSilence::Closed;
+        // A single pod without discovery ignores `first_window: wait`.
+        if directory == Directory::Alone {
+            plan.settings.directory = Directory::Name;
+        }
+    }
+
+    plan.preset = Some(preset);
+    plan.wait = preset.policy().wait;
     plan.interval = Duration::from_millis(rng.pick(&[100, 100, 250]));
     plan.persists_state = rng.chance(0.5);
     plan.clock_range_ms = rng.pick(&[5, 5, 300, 950]);
@@ -103,17 +196,24 @@ impl Draft {
         self.actions.push_back(Action::Wait(self.rng.between(least_s * SECOND, most_s * SECOND)));
     }
 
-    fn live(&mut self, has_edit: bool) {
+    fn live(&mut self, edit: Option<EditKind>) {
         self.start_all();
         self.send_traffic();
+        if self.additions.adds_preset {
+            self.add_preset();
+        }
 
         let events = self.rng.between(1, 3);
-        let edit_at = has_edit.then(|| self.rng.below(events));
+        let edit_at = edit.map(|_| self.rng.below(events));
         for event in 0..events {
-            if edit_at == Some(event) {
-                self.edit()
+            if edit_at != Some(event) {
+                self.fail();
+            } else if edit == Some(EditKind::Reverted) {
+                self.edit();
+                self.wait(0, 15);
+                self.edit();
             } else {
-                self.fail()
+                self.edit();
             }
             self.send_traffic();
         }
@@ -122,6 +222,10 @@ impl Draft {
         }
 
         self.push(Outage::AwaitCalm);
+        if !self.is_whole_limit {
+            // Only windows that begin in calm are promised.
+            self.wait(30, 70);
+        }
         self.push(Outage::Take { percent: 200 });
         self.wait(12, 13);
         self.push(Outage::TakeSlots);
@@ -143,6 +247,23 @@ impl Draft {
         }
     }
 
+    /// The pods may have restarted before they get the preset, and may restart again afterwards.
+    fn add_preset(&mut self) {
+        if self.rng.chance(0.5) {
+            self.stop_all(Action::Stop);
+            self.start_all();
+        }
+
+        self.push(Outage::AddPreset);
+        if self.rng.chance(0.7) {
+            self.roll_out();
+        } else {
+            self.stop_all(Action::Stop);
+            self.start_all();
+        }
+        self.send_traffic();
+    }
+
     fn edit(&mut self) {
         self.push(Outage::Edit);
         match self.rng.below(3) {
@@ -161,6 +282,10 @@ impl Draft {
         let slot = self.rng.pick(&self.running);
         let lasts = self.rng.between(SECOND, 35 * SECOND);
         let has_peers = self.running.len() > 1;
+        if self.additions.overloads && has_peers && self.rng.chance(0.4) {
+            return self.cut_under_overload(slot);
+        }
+
         match self.rng.below(8) {
             0 => self.roll_out(),
             1 => self.restart_all(Action::Stop),
@@ -177,9 +302,44 @@ impl Draft {
         self.actions.push_back(Action::Wait(until_traffic));
         let percent = self.rng.pick(&[10, 30, 200]);
         self.push(Outage::Take { percent });
+        if matches!(outage, Outage::Cut { .. }) {
+            self.overlap();
+        }
         self.actions.push_back(Action::Wait(lasts - until_traffic));
         self.push(Outage::Heal);
         self.wait(6, 8);
+    }
+
+    fn cut_under_overload(&mut self, slot: usize) {
+        self.push(Outage::Cut { slot });
+        self.wait(0, 12);
+        self.overlap();
+        for _ in 0..self.rng.between(0, 2) {
+            self.push(Outage::Overload);
+            self.wait(3, 29);
+        }
+
+        self.push(Outage::Heal);
+        self.wait(0, 2);
+        self.push(Outage::Overload);
+        self.wait(6, 8);
+    }
+
+    /// Restarts or replaces pods during a cut. Nothing waits for them, because they may not become ready before its end.
+    fn overlap(&mut self) {
+        if !self.additions.overlaps {
+            return;
+        }
+
+        if self.rng.chance(0.5) {
+            let slot = self.rng.pick(&self.running);
+            self.push(Outage::Crash(slot));
+            self.wait(0, 5);
+            self.push(Outage::Start(slot));
+        } else if self.is_whole_limit {
+            self.roll_out();
+        }
+        self.wait(0, 20);
     }
 
     fn crash_repeatedly(&mut self, slot: usize) {
@@ -198,7 +358,7 @@ impl Draft {
     fn lose_pod(&mut self) {
         let slot = self.running.remove(self.rng.index(self.running.len()));
         self.push(Outage::Crash(slot));
-        if self.running.len() > 1 && self.has_dns && self.rng.chance(0.4) {
+        if self.running.len() > 1 && self.has_dns && self.rng.chance(0.4) && self.is_whole_limit {
             self.wait(0, 20);
             self.roll_out();
         }
@@ -217,10 +377,17 @@ impl Draft {
         self.actions.push_back(Action::AwaitReady);
     }
 
-    fn restart_all(&mut self, end: fn(usize) -> Action) {
+    fn stop_all(&mut self, end: fn(usize) -> Action) {
         self.actions.extend(self.running.iter().copied().map(end));
         self.push(Outage::AwaitExits);
         self.wait(0, 3);
+    }
+
+    fn restart_all(&mut self, end: fn(usize) -> Action) {
+        self.stop_all(end);
+        if self.additions.reboots && self.rng.chance(0.7) {
+            self.push(Outage::Reboot);
+        }
         self.start_all();
     }
 
@@ -246,5 +413,21 @@ impl Draft {
             }
         }
         self.push(Outage::AwaitExits);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn regression_seeds_keep_their_plans() {
+        let entries = crate::corpus::entries().expect("seeds.toml is valid");
+        let seeds = entries.iter().filter(|entry| entry.scenario == "life-outages").map(|entry| entry.seed);
+        let plans = seeds.map(|seed| draw(seed, Preset::WholeLimit, Additions::default()));
+
+        let text = String::from_iter(plans.map(|plan| format!("{:?}", plan.life.expect("it has actions").actions)));
+        let hash = text.bytes().fold(0, |hash, byte| crate::rng::mix(hash ^ u64::from(byte)));
+        assert_eq!(hash, 0);
     }
 }

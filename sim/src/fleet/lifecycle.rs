@@ -210,6 +210,8 @@ impl World {
             }
         } else if canary == Some(Canary::PresetKeeps) {
             limiter.set_lost_pods(LostPods::Keep);
+        } else if canary == Some(Canary::PresetFailsOver) && self.plan.life.is_some() {
+            limiter.set_lost_pods(LostPods::Failover);
         }
 
         if canary == Some(Canary::NoTakeover) {

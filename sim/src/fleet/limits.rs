@@ -46,7 +46,7 @@ impl World {
             builder = builder.max_parallel_requests(DEPLOYMENT, script.limit);
         }
 
-        let has_preset = self.plan.life.is_some() || self.plan.buckets.is_some();
+        let has_preset = (self.plan.life.is_some() && !self.lacks_preset()) || self.plan.buckets.is_some();
         if has_preset
             && self.options.canary != Some(Canary::NoTakeover)
             && let Some(preset) = self.plan.preset
@@ -54,7 +54,7 @@ impl World {
             builder = builder.preset(preset);
         }
         if self.plan.life.is_some() {
-            builder = super::life::add_deployments(builder, &self.plan, &policy, version > 0);
+            builder = super::life::add_deployments(builder, &self.plan, &policy, version);
         }
 
         if self.plan.unknown || !self.plan.sets.is_empty() {
@@ -141,7 +141,7 @@ impl World {
         if (0..self.slots.len()).all(|slot| self.version_of(slot) >= version) {
             self.reach("limits changed everywhere");
             let true_ms = self.true_ms();
-            if self.plan.sets.is_empty() {
+            if self.plan.sets.is_empty() && self.plan.life.is_none() {
                 self.oracle.rolled_out(version, true_ms);
             }
             self.measure_change(version);

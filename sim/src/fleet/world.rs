@@ -102,6 +102,8 @@ pub(super) struct World {
     pub(super) links: Links,
     /// The simulated state file at each address number, if the plan persists state across restarts.
     pub(super) stores: BTreeMap<usize, MemoryStore>,
+    /// How often the machines have rebooted.
+    pub(super) reboots: u8,
     /// The complete production pods. `None` if the simulator calls the replicas' protocol logic directly.
     pub(super) pods: Option<Box<Pods>>,
     pub(super) boundary: Boundary,
@@ -160,6 +162,7 @@ impl World {
             kubernetes: plan.kubernetes.map(|spec| Cluster::new(spec, plan.slots, plan.seed)),
             links: Links::default(),
             stores: BTreeMap::new(),
+            reboots: 0,
             pods: (plan.layer == Layer::Turmoil).then(|| Box::new(Pods::new(&plan, options.canary))),
             boundary: Boundary::new(options.canary),
             arrivals: Arrivals::new(plan.workload.clone(), plan.seed),

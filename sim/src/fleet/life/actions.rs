@@ -37,6 +37,7 @@ impl World {
                 self.life_step_after(10 * self.gossip_interval(), Step::Gossip);
             }
             Step::Arrive => self.send_light_request(),
+            Step::Send(call) if self.plan.outages().is_some() => self.send_if_ready(call),
             Step::Send(call) => self.send_call(call),
             Step::End(replica, number) => self.end_response(replica, number),
         }
@@ -125,6 +126,7 @@ impl World {
 
     pub(super) fn stop(&mut self, replica: usize) {
         self.life.stopped.insert(replica);
+        self.life.record.actions.push(self.at);
         self.with(replica, Ledger::retire);
         self.flush(replica);
         self.life_step_after(self.plan.life.as_ref().map_or(0, |life| life.linger), Step::Leave(replica));

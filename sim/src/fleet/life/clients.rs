@@ -10,7 +10,7 @@ pub(super) const CALLERS: u64 = 8;
 pub(super) const LONGEST_RESPONSE: Micros = 2_000_000;
 
 impl World {
-    fn life_load(&mut self, replica: usize) -> Option<&mut LifeLoad> {
+    pub(super) fn life_load(&mut self, replica: usize) -> Option<&mut LifeLoad> {
         self.replicas[replica].process.as_mut()?.life_load.as_mut()
     }
 
@@ -34,8 +34,12 @@ impl World {
             return None;
         }
         let call = self.draw_call(limit);
-        let has_limit = self.life_load(call.replica)?.has(limit);
-        (has_limit && self.paused_until(call.replica).is_none() && self.is_pod_ready(call.replica)).then_some(call)
+        self.can_send(call).then_some(call)
+    }
+
+    pub(super) fn can_send(&mut self, call: Call) -> bool {
+        let has_limit = self.life_load(call.replica).is_some_and(|load| load.has(call.limit));
+        has_limit && self.paused_until(call.replica).is_none() && self.is_pod_ready(call.replica)
     }
 
     pub(super) fn exhaust_limits(&mut self, limits: impl Iterator<Item = Limit>) {
@@ -51,7 +55,17 @@ impl World {
         let pods = self.serving_pods();
         let caller = if Limit::OF_CALLERS.contains(&limit) { self.life.rng.below(CALLERS) as u8 } else { 0 };
         let replica = self.life.rng.pick(&pods);
-        Call { replica, limit, caller, cost: limit.cost(), at: self.at, beside: 0, taken: None }
+        Call {
+            replica,
+            limit,
+            caller,
+            cost: limit.cost(),
+            at: self.at,
+            beside: 0,
+            taken: None,
+            is_repeat: false,
+            used_percent: 100,
+        }
     }
 
     pub(super) fn send_call(&mut self, mut call: Call) {
@@ -131,8 +145,8 @@ impl World {
 
     pub(super) fn end_response(&mut self, replica: usize, number: u64) {
         self.set_clock(replica);
-        if let Some((_, finish)) = self.life_load(replica).and_then(|load| load.running.remove(&number)) {
-            finish();
+        if let Some((call, finish)) = self.life_load(replica).and_then(|load| load.running.remove(&number)) {
+            finish(call.used());
             self.flush(replica);
         }
     }

@@ -19,6 +19,9 @@ use crate::scenario::Plan;
 
 const DAY: Micros = 86_400_000_000;
 
+/// The window of the limit that a deployment has before an edit adds another.
+pub(super) const GENEROUS_WINDOW: Micros = 20_000_000;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Limit {
     Fixed,
@@ -49,6 +52,16 @@ pub(in crate::fleet) struct Call {
     pub(super) beside: u64,
     /// What the client has got so far, if it takes all that is left.
     pub(super) taken: Option<u64>,
+    /// Whether it repeats a request that was rejected.
+    pub(super) is_repeat: bool,
+    /// What its response uses, as a percentage of `cost`.
+    pub(super) used_percent: u64,
+}
+
+impl Call {
+    pub(super) const fn used(self) -> u64 {
+        self.cost * self.used_percent / 100
+    }
 }
 
 impl Limit {
@@ -84,18 +97,35 @@ impl Limit {
         }
     }
 
-    /// Returns a deployment's quotas before or after the edit. It is not configured if there are none.
-    fn quotas(self, plan: &Plan, is_edited: bool) -> Vec<Quota> {
-        let quota = self.quota(plan);
-        let generous =
-            Quota::new(quota.unit(), 1_000 * quota.amount(), Duration::from_secs(20)).expect("a valid quota");
-        match (self.edit(plan), is_edited) {
-            (Some(EditKind::Added), true) => vec![generous, quota],
-            (None, _) | (_, true) => vec![quota],
-            (Some(EditKind::Added | EditKind::Replaced), false) => vec![generous],
-            (Some(EditKind::Raised), false) => vec![self.quota_of(plan, self.amount(plan) / 2)],
-            (Some(EditKind::NewDeployment), false) => Vec::new(),
+    pub(super) fn has_generous_quota(self, plan: &Plan) -> bool {
+        matches!(self.edit(plan), Some(EditKind::Added | EditKind::Replaced))
+    }
+
+    /// Returns the amount after a number of edits, or `None` if the limit has not been added yet.
+    pub(super) fn amount_of_version(self, plan: &Plan, version: usize) -> Option<u64> {
+        let amount = self.amount(plan);
+        match (self.edit(plan), version) {
+            (Some(EditKind::Added | EditKind::Replaced | EditKind::NewDeployment), 0) => None,
+            (Some(EditKind::Raised), 0) => Some(amount / 2),
+            (Some(EditKind::Lowered), 0) => Some(amount * 2),
+            (Some(EditKind::Reverted), 1) => Some(amount * 10),
+            _ => Some(amount),
         }
+    }
+
+    /// Returns a deployment's quotas after a number of edits. It is not configured if there are none.
+    fn quotas(self, plan: &Plan, version: usize) -> Vec<Quota> {
+        let quota = self.quota(plan);
+        let generous = Quota::new(quota.unit(), 1_000 * quota.amount(), Duration::from_micros(GENEROUS_WINDOW))
+            .expect("a valid quota");
+        let has_generous = match self.edit(plan) {
+            Some(EditKind::Added) => true,
+            Some(EditKind::Replaced) => version == 0,
+            _ => false,
+        };
+
+        let own = self.amount_of_version(plan, version).map(|amount| self.quota_of(plan, amount));
+        has_generous.then_some(generous).into_iter().chain(own).collect()
     }
 
     pub(super) const fn is_rate(self) -> bool {
@@ -143,7 +173,7 @@ impl Limit {
             Self::Sliding => quota.sliding(),
             Self::Bucket | Self::RequestBucket => provider_bucket::enforced(quota),
             Self::DailyBucket => quota.bucket(amount),
-            Self::Day => quota.at_once(),
+            Self::Day if !plan.outages().is_some_and(|outages| outages.is_gradual) => quota.at_once(),
             _ => quota,
         }
     }
@@ -161,10 +191,10 @@ impl Limit {
 }
 
 /// Adds the deployments' limits other than the plan's fixed window.
-pub(in crate::fleet) fn add_deployments(builder: Builder, plan: &Plan, policy: &Policy, is_edited: bool) -> Builder {
+pub(in crate::fleet) fn add_deployments(builder: Builder, plan: &Plan, policy: &Policy, version: usize) -> Builder {
     let mut builder = builder.max_parallel_requests(DEPLOYMENT, Limit::Slots.amount(plan) as u32);
     for limit in Limit::of_deployments(plan).iter().filter(|it| it.deployment() != DEPLOYMENT) {
-        let quotas = limit.quotas(plan, is_edited);
+        let quotas = limit.quotas(plan, version);
         if quotas.is_empty() {
             continue;
         }
@@ -176,8 +206,8 @@ pub(in crate::fleet) fn add_deployments(builder: Builder, plan: &Plan, policy: &
     builder
 }
 
-/// Ends an admitted request, which has used all that it reserved.
-type Finish = Box<dyn FnOnce()>;
+/// Ends an admitted request with the amount that it has used.
+type Finish = Box<dyn FnOnce(u64)>;
 type Decision = Pin<Box<dyn Future<Output = Result<Finish, String>>>>;
 
 /// One process's limits, and its requests by their number.
@@ -246,24 +276,28 @@ impl LifeLoad {
                 let class = if taken.is_some() || at % 2 == 0 { "chat" } else { "batch" };
                 let handle = handle.class(class).unwrap_or(handle);
                 let permit = async move { handle.acquire(claim).await.map(quotum::Permit::into_owned) };
-                decision(permit, move |permit| permit.settle(cost))
+                decision(permit, quotum::Permit::settle)
             }
             Limit::CallerRate | Limit::CallerDay => {
                 let callers = self.rates.as_ref().filter(|_| limit == Limit::CallerRate).unwrap_or(&self.days);
                 let caller = callers.caller([[caller]]);
-                decision(async move { caller.acquire(claim).await }, move |permit| permit.settle(cost))
+                decision(async move { caller.acquire(claim).await }, quotum::CallerPermit::settle)
             }
             Limit::TeamRate => {
                 let teams = self.teams.clone().expect("the plan has a sick pod");
-                decision(teams.admit(caller, cost), |mut charge| charge.settle())
+                decision(teams.admit(caller, cost), |mut charge, _| charge.settle())
             }
             Limit::Budget => {
                 let account = self.budgets.caller([[caller]]);
                 let cost = Usd::from_micros(cost);
-                decision(async move { account.acquire(cost).await }, move |permit| permit.settle(cost))
+                decision(async move { account.acquire(cost).await }, |permit, used| {
+                    permit.settle(Usd::from_micros(used))
+                })
             }
-            Limit::Slots => decision(self.limiter.slots(DEPLOYMENT).expect("configured slots").acquire(), drop),
-            Limit::CallerSlots => decision(self.slots.caller([[caller]]).acquire(), drop),
+            Limit::Slots => {
+                decision(self.limiter.slots(DEPLOYMENT).expect("configured slots").acquire(), |slot, _| drop(slot))
+            }
+            Limit::CallerSlots => decision(self.slots.caller([[caller]]).acquire(), |slot, _| drop(slot)),
         }
     }
 }
@@ -274,11 +308,11 @@ fn caller_rates(limiter: &Limiter, plan: &Plan) -> Callers {
 
 fn decision<P: 'static, E: fmt::Display>(
     permit: impl Future<Output = Result<P, E>> + 'static,
-    finish: impl FnOnce(P) + 'static,
+    finish: impl FnOnce(P, u64) + 'static,
 ) -> Decision {
     Box::pin(async move {
         let permit = permit.await.map_err(|denied| denied.to_string())?;
-        Ok(Box::new(move || finish(permit)) as Finish)
+        Ok(Box::new(move |used| finish(permit, used)) as Finish)
     })
 }
 

@@ -1,4 +1,4 @@
-//! The operator, the clients and the oracle of the scenarios `life` and `life-outages`.
+//! The operator and the clients of the scenario `life`, with its oracle, and those of the scenarios of the presets.
 //!
 //! Invariant: recovery times follow from the actions and the guarantees, never from what the pods report.
 
@@ -6,8 +6,10 @@ mod actions;
 mod clients;
 mod limits;
 mod oracle;
-mod outage_oracle;
+mod outage_clients;
 mod outages;
+mod planted;
+mod record;
 mod sickness;
 mod teams;
 
@@ -16,6 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use self::limits::{Call, Limit};
 pub(super) use self::limits::{LifeLoad, add_deployments};
 pub(super) use self::outages::report_provider_limit;
+use self::record::Record;
 use crate::Micros;
 use crate::life::Sickness;
 use crate::provider_bucket::Bucket;
@@ -63,6 +66,8 @@ pub(super) struct LifeRun {
     exhausting: usize,
     table_size: usize,
     record: Record,
+    /// What a planted bug still lets through beyond the day's limit.
+    planted_excess: planted::Excess,
 }
 
 impl LifeRun {
@@ -78,7 +83,8 @@ impl LifeRun {
             has_traffic: true,
             exhausting: 0,
             table_size: 0,
-            record: Default::default(),
+            record: Record::default(),
+            planted_excess: planted::Excess::default(),
         }
     }
 }
@@ -89,36 +95,5 @@ struct SickPod {
     replica: usize,
     sickness: Sickness,
     since: Micros,
-    until: Micros,
-}
-
-/// The record of the clients' requests and the operator's actions.
-#[derive(Debug, Default)]
-struct Record {
-    admissions: Vec<Admission>,
-    isolations: Vec<Isolation>,
-    /// The time of the latest event other than the start or the end of a process.
-    last_event: Micros,
-    /// The time of the latest reload.
-    reloaded: Option<Micros>,
-    /// When a client that takes a part of a limit last got a decision, by limit and caller.
-    last_taken: BTreeMap<(Limit, u8), Micros>,
-}
-
-#[derive(Clone, Copy, Debug)]
-struct Admission {
-    call: Call,
-    at: Micros,
-    /// The reading of its pod's clock.
-    local_ms: u64,
-    /// Whether it may be spent again, because the pods could not hear of it or its pod did not have that limit.
-    is_excused: bool,
-}
-
-/// A time in which one pod was stalled or cut off.
-#[derive(Clone, Copy, Debug)]
-struct Isolation {
-    replica: usize,
-    from: Micros,
     until: Micros,
 }

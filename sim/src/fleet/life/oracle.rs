@@ -184,7 +184,7 @@ impl World {
         let Some(pod) = self.serving_pods().into_iter().find(|pod| !self.is_pod_ready(*pod)) else { return true };
 
         let allowed = self.patience() + takeover_time(self.gossip_interval());
-        if self.at > self.replicas[pod].born + allowed {
+        if self.at > self.replicas[pod].born.max(self.life.record.end_of_last_cut()) + allowed {
             self.oracle.violated(self.at, "a new pod becomes ready", || format!("replica {pod} is not ready"));
         }
         false

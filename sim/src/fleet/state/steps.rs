@@ -8,9 +8,6 @@ use quotum::ledger::{Boot, Saved};
 use crate::canary::Canary;
 use crate::fleet::world::World;
 
-/// The machine's boot id, which is saved with the state. It is constant because simulated machines never reboot.
-const BOOT: Boot = [1; 16];
-
 /// The value of `dealt` in a record of the fleet's usage.
 const USAGE_TAG: u64 = 2;
 
@@ -30,8 +27,9 @@ impl World {
     /// that recorded as lost with that process, so that it is not counted twice.
     pub(in crate::fleet) fn restore_state(&mut self, replica: usize, limiter: &Limiter) {
         let slot = self.replicas[replica].slot;
+        let boot: Boot = [1 + self.reboots; 16];
         let pages = self.stores.entry(slot).or_default().clone();
-        let mut saved = Saved::read(&pages.0.lock().unwrap_or_else(PoisonError::into_inner), BOOT);
+        let mut saved = Saved::read(&pages.0.lock().unwrap_or_else(PoisonError::into_inner), boot);
 
         if let Some(saved) = &mut saved {
             match self.options.canary {
@@ -64,6 +62,6 @@ impl World {
             self.reach("resumed from persisted state");
         }
 
-        limiter.with_ledger(|ledger, now| ledger.keep(saved, BOOT, Box::new(pages), now));
+        limiter.with_ledger(|ledger, now| ledger.keep(saved, boot, Box::new(pages), now));
     }
 }

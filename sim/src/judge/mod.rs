@@ -1,0 +1,262 @@
+//! The two rules of docs/guarantees.md: how much the upstream may count, and when a request that fits must be served.
+//!
+//! Invariant: the inputs are the config, the operator's actions, the faults and the clients' results. The only input
+//! from the product is `Limit::held`. A commit that loosens a rule must change that page too.
+
+mod input;
+
+use std::ops::Range;
+
+use self::input::Time;
+pub(crate) use self::input::{Cut, Fleet, Limit, Pod, Request, Shape};
+
+/// For this long after a cut has ended, its doubled quota may still be spent.
+const RETURN: Time = 5_000_000;
+const MINUTE: Time = 60_000_000;
+
+#[derive(Debug)]
+pub(crate) struct Violation {
+    pub(crate) at: Time,
+    pub(crate) rule: &'static str,
+    pub(crate) text: String,
+}
+
+/// The usage of a pod from a time on, which no running pod has heard of at `since`.
+#[derive(Debug)]
+struct Forgotten {
+    pod: usize,
+    from: Time,
+    since: Time,
+}
+
+/// The usage of a span of time that concerns one cut.
+#[derive(Clone, Copy, Default)]
+struct AroundCut {
+    before: f64,
+    /// What the cut-off side served, and what anyone served just after its return.
+    served: f64,
+}
+
+impl Fleet {
+    fn running(&self, at: Time) -> impl Iterator<Item = usize> {
+        (0..self.pods.len()).filter(move |pod| self.pods[*pod].runs.contains(&at))
+    }
+
+    fn is_cut_off(&self, pod: usize, at: Time) -> bool {
+        self.cuts.iter().any(|cut| cut.lasts.contains(&at) && cut.addresses.contains(&self.pods[pod].address))
+    }
+
+    /// Returns whether a pod has ended in a way that some pod may not have noticed.
+    fn is_lost(&self, pod: &Pod) -> bool {
+        pod.has_crashed || self.cuts.iter().any(|cut| cut.lasts.contains(&pod.runs.end))
+    }
+
+    fn events(&self) -> Vec<Time> {
+        let periods = self.pods.iter().map(|pod| &pod.runs).chain(self.cuts.iter().map(|cut| &cut.lasts));
+        let mut events = Vec::from_iter(periods.flat_map(|it| [it.start, it.end]).chain(self.actions.clone()));
+        events.sort_unstable();
+        events.dedup();
+        events
+    }
+
+    /// Follows from event to event what each pod could have heard, and returns what was lost with the pods that ended.
+    fn forgotten(&self, limit: &Limit) -> Vec<Forgotten> {
+        let is_stored = !limit.is_callers || limit.length() > MINUTE;
+        // `heard[a][b]` is the time up to which pod `a` could have heard of the usage of pod `b`.
+        let mut heard = vec![vec![0; self.pods.len()]; self.pods.len()];
+        let mut forgotten = Vec::new();
+
+        for period in self.events().windows(2) {
+            let (since, until) = (period[0], period[1]);
+            let running = Vec::from_iter(self.running(since));
+            for &pod in running.iter().filter(|pod| self.pods[**pod].runs.start == since) {
+                let previous = (0..pod).rfind(|other| self.pods[*other].address == self.pods[pod].address);
+                if let Some(previous) = previous.filter(|_| self.has_state && is_stored) {
+                    heard[pod] = heard[previous].clone();
+                }
+            }
+
+            let follows_loss = self.pods.iter().any(|pod| pod.runs.end == since && self.is_lost(pod));
+            for pod in (0..self.pods.len()).filter(|pod| self.pods[*pod].runs.end <= since) {
+                let Some(from) = running.iter().map(|other| heard[*other][pod]).max() else { break };
+                forgotten.push(Forgotten { pod, from: if follows_loss && !is_stored { 0 } else { from }, since });
+            }
+
+            let hands_over = |pod: &usize| self.pods[*pod].runs.end == until && !self.pods[*pod].has_crashed;
+            for &pod in &running {
+                heard[pod][pod] = if hands_over(&pod) { until } else { until - limit.report_time };
+            }
+            for (&from, &to) in running.iter().flat_map(|from| running.iter().map(move |to| (from, to))) {
+                let has_time = until - since >= limit.report_time || hands_over(&from);
+                if has_time && self.is_cut_off(from, since) == self.is_cut_off(to, since) {
+                    heard[to] = heard[to].iter().zip(&heard[from]).map(|(own, other)| *own.max(other)).collect();
+                }
+            }
+        }
+        forgotten
+    }
+
+    /// Returns how much a cut may have doubled of the quota of a span, of which `allowed` has been released.
+    fn doubled(&self, limit: &Limit, index: usize, span: Range<Time>, allowed: f64, usage: AroundCut) -> f64 {
+        let cut = &self.cuts[index];
+        if limit.is_callers {
+            let overlaps = cut.lasts.start <= span.end && span.start < cut.lasts.end.saturating_add(self.recovery);
+            return if overlaps { allowed } else { 0.0 };
+        }
+
+        let pods = self.running(cut.lasts.start).count();
+        let share = if pods <= 2 || self.has_sites { 1.0 } else { cut.addresses.len() as f64 / pods as f64 };
+        let amount = limit.amounts(cut.lasts.start, span.end).fold(0.0, f64::max);
+        let released = amount * limit.released(span.start, span.end);
+        let earlier = amount * limit.released(span.start, cut.lasts.start);
+        let has_expired = matches!(limit.shape, Shape::Window { .. }) && cut.lasts.start + self.skew < span.start;
+        let held = if has_expired { 0.0 } else { limit.held[index] as f64 + share * (released - earlier) };
+
+        // A pod that starts during a cut may not know what was used before.
+        let has_new_pod = self.pods.iter().any(|pod| cut.lasts.contains(&pod.runs.start));
+        let left = if has_new_pod || limit.shape == Shape::InFlight { released } else { released - usage.before };
+        held.max(share * released).min(left).min(usage.served).max(0.0)
+    }
+
+    /// Rule 1: in each window, and in each interval of a bucket, `used <= allowed + forgotten + doubled`.
+    pub(crate) fn check_usage(&self, limit: &Limit) -> Result<(), Violation> {
+        let may_exceed = self.whole_limit_from.is_some();
+        let forgotten = if may_exceed { self.forgotten(limit) } else { Vec::new() };
+        let cuts = if may_exceed { &self.cuts[..] } else { &[] };
+        let is_bucket = matches!(limit.shape, Shape::Bucket { .. });
+        let after_cut = RETURN + self.skew + if is_bucket && limit.length() <= MINUTE { limit.length() } else { 0 };
+
+        let served = Vec::from_iter(limit.requests.iter().filter(|request| request.used > Some(0)));
+        let forgotten_since = Vec::from_iter(served.iter().map(|request| {
+            let covering = forgotten.iter().filter(|it| it.pod == request.pod && it.from <= request.decided);
+            covering.map(|it| it.since).min().unwrap_or(Time::MAX)
+        }));
+
+        for (index, last) in served.iter().enumerate() {
+            let mut used = 0.0;
+            let mut around = vec![AroundCut::default(); cuts.len()];
+
+            // Each step back adds a request, so that a bucket's intervals are all checked.
+            for (request, forgotten_since) in served[..=index].iter().zip(&forgotten_since).rev() {
+                let start = match limit.shape {
+                    Shape::Window { length, .. } if request.clock / length != last.clock / length => continue,
+                    Shape::Window { length, .. } => last.clock - last.clock % length,
+                    Shape::InFlight if request.ended <= last.decided => continue,
+                    _ => request.decided,
+                };
+                if *forgotten_since <= last.decided {
+                    continue;
+                }
+
+                let counted = request.used.unwrap_or(0).min(request.reserved) as f64;
+                used += counted;
+                for (cut, usage) in cuts.iter().zip(&mut around) {
+                    let began = cut.lasts.start - limit.report_time;
+                    let is_cut_off = cut.addresses.contains(&self.pods[request.pod].address);
+                    let from = if is_cut_off { began } else { cut.lasts.end };
+                    if (from..cut.lasts.end.saturating_add(after_cut)).contains(&request.decided) {
+                        usage.served += counted;
+                    } else if request.decided < began {
+                        usage.before += counted;
+                    }
+                }
+
+                let span = start..last.decided + self.skew;
+                let amount =
+                    limit.amounts(if is_bucket { start } else { last.decided }, last.decided).fold(0.0, f64::max);
+                let allowed = amount * limit.released(span.start, span.end);
+                let doubled = |cut| self.doubled(limit, cut, span.clone(), allowed, around[cut]);
+                if used > allowed && used > allowed + (0..cuts.len()).map(doubled).sum::<f64>() + 0.5 {
+                    let doubled = Vec::from_iter((0..cuts.len()).map(doubled));
+                    let seconds = last.decided.saturating_sub(start) / 1_000_000;
+                    let text = format!("{used} used in {seconds} s, {allowed:.0} allowed, {doubled:.0?} doubled");
+                    return Err(Violation { at: last.decided, rule: "usage stays within its bound", text });
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the part of a limit that a request may count on, or `None` if nothing is promised to it.
+    pub(crate) fn promised_part(&self, limit: &Limit, request: &Request) -> Option<f64> {
+        let now = request.decided;
+        let last_event = self.events().into_iter().rfind(|event| *event <= now).unwrap_or(0);
+        let calm_from = last_event + self.recovery + self.skew;
+        if request.sent < calm_from || limit.amounts(now, now).next().is_none() {
+            return None;
+        }
+
+        // An address stays a member if it is in a static list, or if its last pod was lost.
+        let missing_since = |address| match self.pods.iter().rfind(|it| it.address == address && it.runs.start <= now) {
+            Some(pod) if now < pod.runs.end => None,
+            Some(pod) => (self.is_lost(pod) || address < self.listed).then_some(pod.runs.end),
+            None => (address < self.listed).then_some(0),
+        };
+        let missing = Vec::from_iter((0..self.pods.len()).filter_map(missing_since));
+        let members = self.running(now).count() + missing.len();
+        let is_reachable = |pod: &usize| self.is_cut_off(*pod, now) == self.is_cut_off(request.pod, now);
+        let reachable = self.running(now).filter(is_reachable).count();
+
+        // A pod that started after the first loss has never reached all others, and may own nothing.
+        let cut_starts = self.cuts.iter().filter(|cut| cut.lasts.contains(&now)).map(|cut| cut.lasts.start);
+        let first_loss = missing.into_iter().chain(cut_starts).min().unwrap_or(Time::MAX);
+        let has_met_all = |pod: &usize| self.pods[*pod].runs.start + limit.report_time < first_loss;
+        let owners = self.running(now).filter(is_reachable).filter(has_met_all).count();
+
+        let start = self.span_start(limit, request);
+        let may_take_over = 2 * reachable > members || (members == 2 && owners == 1);
+        if may_take_over && self.whole_limit_from.is_some_and(|from| from <= start) {
+            let is_kept = limit.is_callers && limit.length() > MINUTE;
+            return Some(if is_kept { owners as f64 / members as f64 } else { 1.0 });
+        }
+
+        // Without a takeover, only the shares of windows that began in calm can be counted on.
+        let owned = match members - owners {
+            // Two pods hold a caller's limit.
+            absent if limit.is_callers => 1.0 - absent as f64 / 2.0,
+            _ => owners as f64 / members as f64,
+        };
+        let began = start.min(request.sent - limit.other_window);
+        (began >= calm_from && owned > 0.0).then_some(owned)
+    }
+
+    /// Returns the earliest time whose usage can have been charged to the quota that a request needs.
+    fn span_start(&self, limit: &Limit, request: &Request) -> Time {
+        let sent = request.sent - self.skew - limit.report_time;
+        match limit.shape {
+            Shape::Window { length, .. } => sent - sent % length,
+            _ => sent - limit.length(),
+        }
+    }
+
+    /// Rule 2: a request that fits into 90% of its promised part, or 70% with classes, is served at its second try.
+    pub(crate) fn check_rejection(&self, limit: &Limit, request: &Request, part: f64) -> Result<(), Violation> {
+        let start = self.span_start(limit, request);
+        let amount = limit.amounts(start.max(request.sent - MINUTE), request.decided).fold(f64::MAX, f64::min);
+        let usable = amount * part * if limit.has_classes { 0.7 } else { 0.9 };
+        let (released, refill) = match limit.shape {
+            Shape::Bucket { length, saves } => (saves, 1.0 / length as f64),
+            _ => (limit.released(start, request.sent - self.skew), 0.0),
+        };
+
+        // The sum includes the request itself, and the rejected ones that waited beside it.
+        let mut others = Vec::from_iter(limit.requests.iter().filter(|other| other.sent <= request.decided));
+        others.retain(|other| other.used.is_some() || other.ended >= request.sent);
+        others.sort_by_key(|other| std::cmp::Reverse(other.ended));
+
+        let mut used = 0.0;
+        for other in others {
+            // A bucket may still be repaying the debt of an earlier time.
+            let earlier = start.saturating_sub(other.ended + self.skew + limit.report_time);
+            if earlier > 0 && refill == 0.0 {
+                break;
+            }
+            used += other.reserved.max(other.used.unwrap_or(0)) as f64;
+            if used > usable * (released + refill * earlier as f64) {
+                return Ok(());
+            }
+        }
+        let text = format!("{used} fit into {part:.2} of {amount}, but {request:?} was rejected");
+        Err(Violation { at: request.decided, rule: "a request that fits is served", text })
+    }
+}
