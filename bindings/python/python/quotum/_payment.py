@@ -17,7 +17,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal, TypeVar
 
 from . import _in_flight, _private, _streams, _websocket
-from ._caller_limits import Counting, Held, Limits, end, is_hang_up
+from ._caller_limits import Counting, Held, Limits, end, is_hang_up, settle
 from ._quotum import Pod, StreamTally
 from ._sizing import Size
 
@@ -142,6 +142,8 @@ class Payment:
         self.may_be_released = False
         # The Unix time at which the first window of the reservation ends.
         self._until = math.inf
+        # The reservations that an earlier round of a stream has settled.
+        self._settled: tuple[Held, ...] = ()
 
     async def reserve(self, waits: bool) -> None:
         """Reserves in all limits or in none, unless it has a reservation. Raises Denied if one is exhausted.
@@ -178,6 +180,16 @@ class Payment:
         for counting, payers in self._limits.items():
             prompt, completion, total = counting.of(*tokens)
             self._pod.charge(None, json.dumps(payers), (prompt, 0, completion, total))
+
+    def settle_round(self, tokens: tuple[int, int, int, int] | None) -> None:
+        """Settles the reservations with a round's usage, or charges it on top if an earlier round has settled them."""
+        is_settled, self._settled = self.held == self._settled, self.held
+        if tokens is None:
+            end(self._pod, self.held, "unreported")
+        elif is_settled:
+            self.charge_round(tokens)
+        else:
+            settle(self._pod, self.held, *tokens)
 
     async def try_complete(self) -> bool:
         """Takes back what `keep_first` has refunded, without waiting. If that fails, the request holds nothing."""

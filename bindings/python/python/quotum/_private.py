@@ -82,6 +82,7 @@ __all__ = [
     "sums_rounds",
     "token_rate_limit_type",
     "try_all",
+    "watch_rounds",
     "watch_streams",
 ]
 
@@ -652,6 +653,11 @@ install_middleware = _Question(
 def watch_streams(api: str, ways: Sequence[Callable[[Any], None]], find_attempt: Any) -> None:
     """Wraps LiteLLM's stream class for an API, in the first of these ways that works."""
     _Question(f"a failed stream of {api} may keep its whole reservation", lambda _: None, *ways)(find_attempt)
+
+
+def watch_rounds(way: Callable[[], None]) -> None:
+    """Wraps LiteLLM's stream classes so that they report their ends."""
+    _Question("a round of a stream with MCP tools may keep its whole reservation", lambda: None, way)()
 
 
 def carry(request: Mapping[str, Any], name: str, value: Any) -> None:

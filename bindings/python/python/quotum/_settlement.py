@@ -24,6 +24,7 @@ __all__ = [
     "LEARNS",
     "PAYING",
     "STASH",
+    "STREAMED_ROUNDS",
     "Attempt",
     "carry_reservation",
     "forget_rounds",
@@ -48,6 +49,8 @@ PAYING = "quotum_paying"
 LEARNS = "quotum_learns"
 # The reported usage, or None, of each of the call's streams that has failed and has been settled.
 FAILED_STREAMS = "quotum_failed_streams"
+# Carried if each of the call's rounds is settled by its own stream. The log event then settles nothing.
+STREAMED_ROUNDS = "quotum_streamed_rounds"
 
 # The calls whose output is audio, or the text of their audio. They have no output tokens unless they report some.
 _AUDIO_CALLS = ("speech", "transcription")
@@ -147,7 +150,8 @@ def settle_logged_deployment(pod: Pod, event: Mapping[str, Any], response: Any) 
     number = _private.carried(event, STASH)
     if number is None:
         return
-    if _is_cached(event):
+    has_streamed_rounds = _private.carried(event, STREAMED_ROUNDS)
+    if _is_cached(event) and not has_streamed_rounds:
         pod.ended(number, "unsent")
         return
 
@@ -155,6 +159,8 @@ def settle_logged_deployment(pod: Pod, event: Mapping[str, Any], response: Any) 
     if _private.carried(event, LEARNS):
         # A stream passes no other hook after its response.
         pod.told(number, _private.told_in_event(logged))
+    if has_streamed_rounds:
+        return
 
     if settle_deployment(pod, number, usage_of_event(event, response)):
         # If the usage is the sum of all rounds, the earlier ones count only as requests.
@@ -169,6 +175,9 @@ def settle_logged_deployment(pod: Pod, event: Mapping[str, Any], response: Any) 
 
 def settle_logged_callers(pod: Pod, event: Mapping[str, Any], response: Any) -> None:
     """Settles the caller's reservations that a success event carries."""
+    if _private.carried(event, STREAMED_ROUNDS):
+        return
+
     paying = _private.carried(event, PAYING) or ()
     payment = _payment.find(paying)
     usage = usage_of_event(event, response)

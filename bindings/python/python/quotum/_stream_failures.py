@@ -1,4 +1,4 @@
-"""The settlement of a stream that fails while LiteLLM reads it (docs/decisions/0115).
+"""The settlement of a stream that fails while LiteLLM reads it, or that gets no log event of its own (docs/decisions/0115).
 
 Invariant: a stream belongs to the attempt that was being sent when it was opened. Its failure never ends a later one.
 """
@@ -17,7 +17,7 @@ from . import _caller_limits, _private, _settlement, _unreserved
 from ._payment import Payment
 from ._quotum import Pod
 
-__all__ = ["Progress", "SentAttempt", "attach", "attempt_of", "guarded", "is_watched", "supersede"]
+__all__ = ["Progress", "SentAttempt", "attach", "attempt_of", "guarded", "is_watched", "start_round", "supersede"]
 
 _log = logging.getLogger("quotum")
 
@@ -33,7 +33,7 @@ def guarded() -> Iterator[None]:
     try:
         yield
     except Exception:
-        _log.exception("Cannot settle a failed stream. Its full reservation stays charged.")
+        _log.exception("Cannot settle a stream. Its full reservation stays charged.")
 
 
 class Progress(NamedTuple):
@@ -66,6 +66,9 @@ class SentAttempt:
         self._earlier_count = _private.partial_usage(self._event)
         self._streams: list[Callable[[], Progress | None]] = []
         self._is_over = False
+        # Whether one of the streams will call `end_stream`.
+        self.reports_end = False
+        self._read_usage: Callable[[], Any] | None = None
 
     def add_stream(self, read_progress: Callable[[], Progress | None]) -> None:
         """`read_progress` returns None if the stream no longer exists."""
@@ -121,6 +124,30 @@ class SentAttempt:
         if self._payment is not None:
             _caller_limits.settle(self._pod, self._payment.held, prompt, cached, completion, total)
 
+    def end_stream(self, read_usage: Callable[[], Any]) -> None:
+        """Notes that the provider's stream is complete. `read_usage` returns None if its usage is unknown."""
+        self._read_usage = self._read_usage or read_usage
+        self._settle_round()
+
+    def precede_round(self) -> None:
+        """Handles a further announcement of the call. Unless this attempt has failed, that is another round."""
+        if self.reports_end and not self._is_over:
+            self._event[_settlement.STREAMED_ROUNDS] = True
+            self._settle_round()
+
+    @guarded()
+    def _settle_round(self) -> None:
+        """Settles a complete stream if its call has several rounds. The next round may start before or after its end."""
+        if self._is_over or self._read_usage is None or not _private.carried(self._event, _settlement.STREAMED_ROUNDS):
+            return
+        self._is_over = True
+
+        usage = self._read_usage()
+        if self._number is not None and not _settlement.settle_deployment(self._pod, self._number, usage):
+            self._pod.ended(self._number, "unreported")
+        if self._payment is not None:
+            self._payment.settle_round(_unreserved.tokens_of(usage))
+
     def _failed_streams(self) -> tuple[_unreserved.Tokens | None, ...]:
         return _private.carried(self._event, _settlement.FAILED_STREAMS) or ()
 
@@ -171,6 +198,16 @@ def attach(log: Any, attempt: SentAttempt | None) -> None:
 
 def attempt_of(log: Any) -> SentAttempt | None:
     return getattr(log, _ATTRIBUTE, None)
+
+
+def start_round(kwargs: Mapping[str, Any]) -> None:
+    """Lets each stream settle its own round, if this request follows a stream and LiteLLM will log only one of them.
+
+    That one log event has the usage of one round, and the reservations of whichever round is the latest by then.
+    """
+    attempt = attempt_of(kwargs.get("litellm_logging_obj"))
+    if attempt is not None and not _private.sums_rounds():
+        attempt.precede_round()
 
 
 def supersede(kwargs: Mapping[str, Any]) -> None:

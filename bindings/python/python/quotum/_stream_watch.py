@@ -1,4 +1,4 @@
-"""Wrappers around LiteLLM's stream classes, which report a stream's failure to its attempt (docs/decisions/0115).
+"""Wrappers around LiteLLM's stream classes, which report a stream's failure or end to its attempt (docs/decisions/0115).
 
 Invariant: a wrapper changes no chunk and no exception, and an error of its own never reaches LiteLLM.
 """
@@ -257,6 +257,42 @@ def _watch_responses(find: _FindAttempt) -> None:
     _bind_on_init(stream_class, find, _responses_progress)
 
 
+def _chat_usage(stream: Any) -> Any:
+    return getattr(litellm.stream_chunk_builder(stream.chunks, messages=stream.messages), "usage", None)
+
+
+def _responses_usage(stream: Any) -> Any:
+    return getattr(getattr(stream.completed_response, "response", None), "usage", None)
+
+
+def _report_end(stream_class: Any, method: str, read_usage: Callable[[Any], Any]) -> None:
+    """Wraps the method in which a class logs a complete stream. If it is a coroutine function, the caller awaits it."""
+    original = getattr(stream_class, method)
+
+    def announce(stream: Any) -> None:
+        if (attempt := vars(stream).get(_ATTRIBUTE)) is not None:
+            attempt.reports_end = True
+
+    @functools.wraps(original)
+    def end(stream: Any, *arguments: Any, **keywords: Any) -> Any:
+        if (attempt := vars(stream).get(_ATTRIBUTE)) is not None:
+            reference = weakref.ref(stream)
+            attempt.end_stream(lambda: None if (alive := reference()) is None else read_usage(alive))
+        return original(stream, *arguments, **keywords)
+
+    setattr(stream_class, method, end)
+    _after_init(stream_class, announce)
+
+
+def _watch_rounds() -> None:
+    """Covers the streams that can have further rounds, where LiteLLM logs only one round. They must be bound already."""
+    if _private.sums_rounds():
+        return
+    responses = importlib.import_module("litellm.responses.streaming_iterator").BaseResponsesAPIStreamingIterator
+    _report_end(litellm.CustomStreamWrapper, "_finalize_completed_stream", _chat_usage)
+    _report_end(responses, "_log_completed_response", _responses_usage)
+
+
 def _watch_messages(module: str, find: _FindAttempt) -> None:
     stream_class = importlib.import_module(module).BaseAnthropicMessagesStreamingIterator
     from_response = stream_class.get_async_streaming_response_iterator
@@ -356,6 +392,7 @@ def install(find: _FindAttempt) -> None:
     """Wraps the stream classes. A stream for which `find` returns no attempt is left alone."""
     _private.watch_streams("chat", [_watch_chat], find)
     _private.watch_streams("Responses", [_watch_responses], find)
+    _private.watch_rounds(_watch_rounds)
     _private.watch_streams("Messages", [functools.partial(_watch_messages, module) for module in _MESSAGES_MODULES], find)
     _private.watch_streams("Messages", [_watch_native], find)
     _private.watch_streams("Gemini's API", [_watch_gemini], find)

@@ -436,6 +436,7 @@ class Callback(CustomLogger):
         about, model = kwargs.get("model_info"), str(kwargs.get("model"))
         about = about if isinstance(about, Mapping) else {}
         _calls.for_sending(kwargs, about.get("id"))
+        _stream_failures.start_round(kwargs)
         _check_client(model)
         await self._before_sending(kwargs, about, call_type)
         if (payment := _paying.get()) is not None:

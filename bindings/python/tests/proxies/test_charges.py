@@ -56,6 +56,8 @@ KINDS = {
     "responses-unused-mcp": (GPT, RESPONSES, ask(RESPONSES, tools=MCP), 1),
     "chat-mcp": (GPT, CHAT, ask(CHAT, "CALL", tools=MCP), 2),
     "responses-mcp": (GPT, RESPONSES, ask(RESPONSES, "CALL", tools=MCP), 2),
+    "chat-mcp-to-claude": (CLAUDE, CHAT, ask(CHAT, "CALL", tools=MCP), 2),
+    "responses-mcp-to-claude": (CLAUDE, RESPONSES, ask(RESPONSES, "CALL", tools=MCP), 2),
     "messages-unused-search": (CLAUDE, MESSAGES, ask(MESSAGES, tools=SEARCH), 1),
     "messages-search": (CLAUDE, MESSAGES, ask(MESSAGES, "CALL", tools=SEARCH), 2),
     "chat-search": (GPT, CHAT, ask(CHAT, "CALL", tools=CHAT_SEARCH), 2),
@@ -167,9 +169,9 @@ def test_each_round_is_charged_once(rig, version, name):
     assert len(rig.provider.turns[name]) == runs, response.text
     expected = rig.provider.tokens(name)
 
-    # Older versions of LiteLLM never report a stream's second round, and break off a streamed chat with a search.
+    # Older versions of LiteLLM break off a streamed chat with a search.
     sums_rounds = any(version.glob("lib/*/site-packages/litellm/responses/mcp/stream_round_billing.py"))
-    if not sums_rounds and name in ("chat-mcp-stream", "responses-mcp-stream", "chat-search-stream"):
+    if not sums_rounds and name == "chat-search-stream":
         usage = used(rig, name)
         assert usage["requests"] == runs and usage["tokens"] >= 0.8 * expected
         return
