@@ -292,7 +292,7 @@ def test_a_router_that_answers_nothing_costs_a_word_and_no_request(callback, cap
     assert asked(max_tokens=300) == [only]
     called(callback, only, max_tokens=300)
     assert used(callback, "one") > 300
-    with pytest.raises(litellm.RateLimitError, match="never"):
+    with pytest.raises(litellm.RateLimitError, match=r"Request too large for gpt \(deployment one\) on tokens per 60s: Limit 1000, Requested 2\d{3}\."):
         asked(max_tokens=2_000)
     assert caplog.text.count("is not as quotum knows it") == len(questions)
 
@@ -352,7 +352,7 @@ def test_a_caller_pays_one_request_for_a_request_that_cannot_connect(callback):
 
     for works in (False, True):
         asyncio.run(request(works))
-    with pytest.raises(litellm.RateLimitError, match="the limit of each key"):
+    with pytest.raises(litellm.RateLimitError, match=r"Rate limit reached for gpt \(limit for each key\) on requests per 60s: Limit 2, Used 2, Requested 1\b"):
         asyncio.run(request(True))
 
 
@@ -380,7 +380,7 @@ def test_retries_cost_their_caller_one_request_and_the_tokens_of_broken_attempts
                 sent.append(kwargs)
                 await callback.hooks.async_post_call_failure_deployment_hook(kwargs, error, "acompletion")
         except litellm.RateLimitError as rejection:
-            assert "the limit of each key" in str(rejection) and "retry-after" not in rejection.headers
+            assert "Rate limit reached for gpt (limit for each key) on tokens per 60s: Limit 21000, Used " in str(rejection) and "retry-after" not in rejection.headers
         await callback.hooks.async_post_call_failure_hook(data, error, None)
         await send({"type": "http.response.start", "status": 500, "headers": [(b"x-ratelimit-api_key-remaining-requests", b"3")]})
 

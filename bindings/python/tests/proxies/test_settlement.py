@@ -243,7 +243,7 @@ def test_a_request_that_names_its_deployment_is_limited_too(pod):
 def test_what_can_never_fit_is_refused_at_once_and_without_a_time_to_come_back(pod):
     answer = pod.proxy.post("/v1/chat/completions", {**CHAT, "max_tokens": 20_000_000})
     assert answer.status_code == 429, answer.text
-    assert "never" in answer.text
+    assert re.search(r"Request too large for gpt \(deployment gpt\) on tokens per 60s: Limit 10000000, Requested 2000\d{4}\.", answer.text), answer.text
     assert "retry-after" not in answer.headers
     assert answer.headers["x-quotum-reason"] == "too_large"
 
