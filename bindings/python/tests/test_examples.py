@@ -8,6 +8,7 @@ path of the built binary, and are best run without network access.
 from __future__ import annotations
 
 import asyncio
+import importlib
 import json
 import os
 import re
@@ -25,6 +26,9 @@ import pytest
 import yaml
 
 from asked import asked, litellm
+
+# This sets TIKTOKEN_CACHE_DIR. If LiteLLM imported it under a patched environment, later tests would lose its tokenizers.
+importlib.import_module("litellm.litellm_core_utils.default_encoding")
 
 EXAMPLES = sorted((Path(litellm.__file__).parent / "proxy/example_config_yaml").glob("*.yaml"))
 
