@@ -7,7 +7,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use quotum::ledger::{Directory, FirstWindow, Ledger, LostPods, NameAnswer, Note, RosterNote, RosterSettings, Saved};
-use quotum::{Claim, Preset, Quota};
+use quotum::{Caller, Claim, Preset, Quota};
 
 use super::{LIMIT, START, settings};
 use crate::fleet::{Fleet, NullStore, WakeCount, address, poll};
@@ -136,19 +136,23 @@ impl Pods {
         self.run(seconds);
 
         let caller = limits[0].caller(["a"]);
-        let mut admitted = 0;
+        (0..).take_while(|_| self.take_for(&caller, 1)).count() as u64
+    }
+
+    /// Returns whether a caller's request is admitted, once it is decided.
+    fn take_for(&mut self, caller: &Caller, tokens: u64) -> bool {
+        let mut request = Box::pin(caller.acquire(Claim::tokens(tokens)));
         loop {
-            let mut request = Box::pin(caller.acquire(Claim::tokens(1)));
-            let permit = loop {
-                match poll(&mut request, &Arc::new(WakeCount::default())) {
-                    Poll::Ready(result) => break result,
-                    Poll::Pending => self.fleet.run(1),
-                }
-            };
-            let Ok(permit) = permit else { return admitted };
-            permit.settle(1);
-            admitted += 1;
+            match poll(&mut request, &Arc::new(WakeCount::default())) {
+                Poll::Ready(result) => return result.map(|permit| permit.settle(tokens)).is_ok(),
+                Poll::Pending => self.fleet.run(1),
+            }
         }
+    }
+
+    /// Returns one caller of a limit per minute, at a pod.
+    fn caller(&self, pod: usize) -> Caller {
+        self.fleet.pods[pod].limiter.callers("team", [Quota::tokens(BUDGET).per_minute()]).unwrap().caller(["a"])
     }
 }
 
@@ -244,6 +248,43 @@ fn pods_that_meet_again_keep_one_copy_of_a_minute() {
         pods.fleet.cut.clear();
         assert_eq!(pods.drain(), LIMIT - 2 * LIMIT / 10, "{size} pods");
     }
+}
+
+#[test]
+fn two_pods_that_meet_again_make_no_third_copy_of_a_callers_minute() {
+    let mut pods = Pods::new(hour(), 2).started();
+    let callers = [pods.caller(0), pods.caller(1)];
+    pods.cut_off(0);
+    pods.run(60);
+    pods.fleet.cut.clear();
+    pods.run(3);
+
+    // The large request lacks one token, which must not make the pod's unspent rights look lost.
+    let mut admitted = 0;
+    for caller in &callers {
+        for tokens in [1, BUDGET, BUDGET - 1, BUDGET - 1] {
+            admitted += if pods.take_for(caller, tokens) { tokens } else { 0 };
+        }
+    }
+    assert!((BUDGET..=2 * BUDGET).contains(&admitted), "{admitted}");
+}
+
+#[test]
+fn callers_usage_at_a_departed_pod_without_reports_is_not_issued_again() {
+    let mut pods = Pods::new(hour(), 1);
+    pods.listed = vec![0, 1];
+    pods.fleet.preset = None;
+    pods.start([0]);
+    pods.fleet.preset = Some(Preset::WholeLimit);
+    pods.start([1]);
+    let callers = [pods.caller(0), pods.caller(1)];
+    pods.run(60);
+
+    assert!(pods.take_for(&callers[0], 10));
+    pods.stop(0);
+    pods.listed = vec![1];
+    pods.run(PROMISED);
+    assert_eq!((0..).take_while(|_| pods.take_for(&callers[1], 1)).count() as u64, BUDGET - 10);
 }
 
 #[test]
