@@ -99,8 +99,9 @@ impl Fleet {
     /// Returns how much a cut may have doubled of the quota of a span, of which `allowed` has been released.
     fn doubled(&self, limit: &Limit, index: usize, span: Range<Time>, allowed: f64, usage: AroundCut) -> f64 {
         let cut = &self.cuts[index];
+        let kept_for = if matches!(limit.shape, Shape::Bucket { .. }) { limit.length() } else { 0 };
+        let overlaps = cut.lasts.start <= span.end && span.start < cut.lasts.end + self.recovery + kept_for;
         if limit.is_callers {
-            let overlaps = cut.lasts.start <= span.end && span.start < cut.lasts.end.saturating_add(self.recovery);
             return if overlaps { allowed } else { 0.0 };
         }
 
@@ -111,11 +112,14 @@ impl Fleet {
         let earlier = amount * limit.released(span.start, cut.lasts.start);
         let has_expired = matches!(limit.shape, Shape::Window { .. }) && cut.lasts.start + self.skew < span.start;
         let held = if has_expired { 0.0 } else { limit.held[index] as f64 + share * (released - earlier) };
+        let owned = held.max(share * released);
 
-        // A pod that starts during a cut may not know what was used before.
-        let has_new_pod = self.pods.iter().any(|pod| cut.lasts.contains(&pod.runs.start));
-        let left = if has_new_pod || limit.shape == Shape::InFlight { released } else { released - usage.before };
-        held.max(share * released).min(left).min(usage.served).max(0.0)
+        // A pod that starts during a cut takes a share without knowing the usage, and keeps it afterwards.
+        if self.pods.iter().any(|pod| cut.lasts.contains(&pod.runs.start)) {
+            return if overlaps { owned } else { 0.0 };
+        }
+        let left = if limit.shape == Shape::InFlight { released } else { released - usage.before };
+        owned.min(left).min(usage.served).max(0.0)
     }
 
     /// Rule 1: in each window, and in each interval of a bucket, `used <= allowed + forgotten + doubled`.
@@ -154,7 +158,7 @@ impl Fleet {
                     let began = cut.lasts.start - limit.report_time;
                     let is_cut_off = cut.addresses.contains(&self.pods[request.pod].address);
                     let from = if is_cut_off { began } else { cut.lasts.end };
-                    if (from..cut.lasts.end.saturating_add(after_cut)).contains(&request.decided) {
+                    if (from..cut.lasts.end + after_cut).contains(&request.decided) {
                         usage.served += counted;
                     } else if request.decided < began {
                         usage.before += counted;

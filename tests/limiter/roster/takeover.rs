@@ -1,4 +1,4 @@
-//! The conditions of a takeover, one by one. The simulator's `life-outages` combines them.
+//! The conditions of a takeover, one by one. The simulator's `whole-limit` combines them.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
