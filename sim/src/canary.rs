@@ -502,6 +502,8 @@ impl Canary {
         (Self::PresetFailsOver, "preset-fails-over", "never_exceed selects lost_pods: failover", "pods-http-never"),
         (Self::PresetAdmits, "preset-admits", "never_exceed selects first_window: admit", "pods-http-never"),
         (Self::PresetEstimates, "preset-estimates", "never_exceed selects reserve: auto", "pods-http-never"),
+        (Self::NoTakeover, "pods-takeover-off", "whole pods: whole_limit takes nothing over", "pods-http-whole"),
+        (Self::ExcessOfAllowed, "pods-excess-allowed", "whole pods: a limit admits 10% too much", "pods-http-whole"),
         (Self::BurstDoubled, "jobs-burst-doubled", "a bucket holds twice as much as the provider's", "jobs"),
         (Self::BurstDoubled, "tenants-burst-doubled", "a bucket holds twice as much as the provider's", "tenants"),
         // Bugs in the takeover.

@@ -258,6 +258,17 @@ pub(crate) struct Http {
     pub(crate) upstream_fails: bool,
     /// The provider whose rate limiting the upstreams imitate, if any.
     pub(crate) provider: Option<Provider>,
+    /// Changes of the request rate, in the order of their times.
+    pub(crate) loads: Vec<Load>,
+    /// Whether the judge's second rule applies. Only ready pods then get requests, and a rejected one is repeated once.
+    pub(crate) judges_recovery: bool,
+}
+
+/// A multiple of the workload's request rate, which applies from a time on.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Load {
+    pub(crate) from: Micros,
+    pub(crate) factor: f64,
 }
 
 /// A provider's rate limit, nominally equal to the plan's limit.
@@ -325,6 +336,10 @@ impl Plan {
     /// Returns whether all quotas have fixed windows.
     pub(crate) fn has_fixed_windows(&self) -> bool {
         self.quotas.iter().all(|quota| quota.kind() == WindowKind::Fixed)
+    }
+
+    pub(crate) fn judges_recovery(&self) -> bool {
+        self.http.as_ref().is_some_and(|http| http.judges_recovery)
     }
 
     pub(crate) fn outages(&self) -> Option<crate::life::Outages> {

@@ -5,17 +5,17 @@
 
 use std::time::Duration;
 
-use quotum::Preset;
-use quotum::ledger::Directory;
+use quotum::ledger::{Directory, RosterSettings, Zone};
+use quotum::{Preset, Quota};
 
 use super::pods::{at, pods};
 use super::{SECOND, base_plan, set_load};
 use crate::Micros;
 use crate::fault::{Fault, Scheduled};
 use crate::provider_bucket;
-use crate::requirements::Requires;
+use crate::requirements::{Judged, Requires};
 use crate::rng::Rng;
-use crate::scenario::{Http, Plan, Provider, Scenario};
+use crate::scenario::{Http, Load, Plan, Provider, Scenario};
 use crate::workload::{Costs, Shape};
 
 /// Every scenario in which requests go through the pods' HTTP proxies.
@@ -117,17 +117,30 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "pods-http-never",
         description: "preset: never_exceed through partitions, crashes, rollouts and restarts of all pods: the upstream \
-             counts no excess",
+             counts no excess, and reachable pods serve what they own",
         default_seeds: 2,
         twice_every: 50,
-        draw: never_exceed,
+        draw: |seed| if seed % 4 < 2 { outages(seed, Preset::NeverExceed) } else { never_exceed(seed) },
         requires: Requires {
             sometimes: &[
                 ("answered", 1.0),
                 ("the upstream counted 80% of its limit", 0.4),
                 ("all die", 0.3),
-                ("split", 0.3),
+                ("split", 0.2),
             ],
+            judged: Some(Judged { admissions: 0.99, rejections: 0.25 }),
+            ..Requires::NOTHING
+        },
+    },
+    Scenario {
+        name: "pods-http-whole",
+        description: "preset: whole_limit keeps both rules of the guarantees through cuts, crashes, rollouts and overload",
+        default_seeds: 3,
+        twice_every: 50,
+        draw: |seed| outages(seed, Preset::WholeLimit),
+        requires: Requires {
+            sometimes: &[("answered", 1.0), ("refused", 0.9)],
+            judged: Some(Judged { admissions: 0.99, rejections: 0.7 }),
             ..Requires::NOTHING
         },
     },
@@ -204,6 +217,8 @@ fn fleet(seed: u64, rng: &mut Rng) -> Plan {
         quiet_from: edge - WINDOW + 3 * SECOND / 2,
         upstream_fails: false,
         provider: None,
+        loads: Vec::new(),
+        judges_recovery: false,
     });
     pods(plan)
 }
@@ -353,6 +368,97 @@ fn never_exceed(seed: u64) -> Plan {
     plan
 }
 
+/// Returns a plan for both rules of the judge: a restart or a rollout, and then a pod that is cut off or lost.
+fn outages(seed: u64, preset: Preset) -> Plan {
+    let mut rng = Rng::stream(seed, "pods-http-outages");
+    let mut plan = fleet(seed, &mut rng);
+    let directory = rng.pick(&[Directory::Static, Directory::Name]);
+    plan.preset = Some(preset);
+    plan.slots = rng.pick(&[2, 3, 3, 3]);
+    plan.workload.shape = rng.pick(&[Shape::Uniform, Shape::Zipf, Shape::One]);
+    plan.clock_range_ms = 15;
+    plan.wait = rng.pick(&[plan.wait, preset.policy().wait]);
+    set_judged_limit(&mut plan, &mut rng);
+
+    // With `never_exceed`, new pods wait until vanished ones are confirmed dead. By default that outlasts a run.
+    plan.settings = RosterSettings { directory, ..RosterSettings::default() };
+    if preset == Preset::NeverExceed {
+        plan.settings.absent_for = Duration::from_secs(10);
+    }
+
+    let same_slot = !plan.uses_headless_service();
+    let slot = rng.index(plan.slots);
+    let restarts = [
+        Fault::Rolling { pause: 2 * SECOND, same_slot },
+        Fault::Crash { slot, down: Some(rng.between(SECOND / 5, 3 * SECOND)), same_slot: true },
+        Fault::AllDie { down: rng.between(SECOND / 10, SECOND) },
+    ];
+    let restart_at = rng.between(3 * SECOND, 12 * SECOND);
+    let restart = restarts[rng.index(restarts.len())].clone();
+
+    // The pod that fails must be at an address that is still in use.
+    let has_new_addresses = match restart {
+        Fault::Rolling { .. } => !same_slot,
+        Fault::AllDie { down } => !same_slot && down.is_multiple_of(2),
+        _ => false,
+    };
+    let first_slot = if has_new_addresses { plan.slots } else { 0 };
+    plan.faults.push(at(restart_at, restart));
+
+    let slot = first_slot + rng.index(plan.slots);
+    let from = restart_at + rng.between(8 * SECOND, 14 * SECOND);
+    let until = from + rng.between(15 * SECOND, 35 * SECOND);
+    if rng.chance(0.4) {
+        plan.faults.push(at(from, Fault::Crash { slot, down: None, same_slot }));
+    } else {
+        plan.faults.push(Scheduled { at: from, until, fault: Fault::Flap { slot, period: 0 } });
+        let crash = Fault::Crash { slot: first_slot + rng.index(plan.slots), down: Some(SECOND), same_slot: true };
+        let crash_at = rng.between(from, until);
+        plan.faults.extend(rng.chance(0.25).then_some(at(crash_at, crash)));
+    }
+
+    // At 0.8, the traffic fits the limit but not the survivors' shares. Overload spans the end of a cut, and returns
+    // once the pods must have recovered.
+    let fitting = rng.pick(&[0.3, 0.8, 0.8]);
+    let loads = vec![
+        Load { from: 0, factor: fitting },
+        Load { from: rng.between(from, until), factor: 2.5 },
+        Load { from: until + 3 * SECOND, factor: fitting },
+        Load { from: until + 10 * SECOND, factor: 2.5 },
+    ];
+    let quiet_from = until + 22 * SECOND;
+    plan.end = quiet_from + plan.wait.as_micros() as Micros + 2 * SECOND;
+    plan.storm = plan.end;
+    edit_http(&mut plan, |http| {
+        http.loads = loads;
+        http.judges_recovery = true;
+        http.quiet_from = quiet_from;
+        http.drain = Duration::from_secs(10);
+    });
+    pods(plan)
+}
+
+/// Draws a fixed window, a bucket or a day, and sets a request rate that just uses it up.
+fn set_judged_limit(plan: &mut Plan, rng: &mut Rng) {
+    // A takeover matters only in a window that outlasts it. `never_exceed` promises only windows that begin in calm.
+    let is_whole_limit = plan.preset == Some(Preset::WholeLimit);
+    let window_s = if is_whole_limit { rng.pick(&[30, 60]) } else { 10 };
+    plan.quotas[0] = Quota::tokens(1).per(Duration::from_secs(window_s));
+    plan.phase = rng.below(window_s * SECOND);
+
+    // Such a request reserves its bound with either preset, and uses 98% of it.
+    plan.workload.costs = Costs::Flat { tokens: 1_000 };
+    set_load(plan, 30.0, 1.0);
+
+    let quota = plan.quotas[0];
+    plan.quotas[0] = match rng.below(3) {
+        0 => provider_bucket::enforced(quota),
+        // Runs start at 08:00, when half of a day is released. That half lasts for a minute.
+        1 if is_whole_limit => Quota::tokens(quota.amount() * 120 / window_s).per_day(Zone::UTC),
+        _ => quota,
+    };
+}
+
 fn upstream(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "pods-http-upstream");
     let mut plan = fleet(seed, &mut rng);
@@ -382,7 +488,7 @@ fn provider(seed: u64) -> Plan {
     let (name, refills) = PROVIDERS[seed as usize % PROVIDERS.len()];
     // Azure may enforce its limit with windows or with a token bucket, so test both.
     let (rule, refills) = if name == "azure" && seed % 28 >= 14 { ("azure-bucket", true) } else { (name, refills) };
-    plan.quotas = vec![quotum::Quota::tokens(1).per_minute()];
+    plan.quotas = vec![Quota::tokens(1).per_minute()];
     set_load(&mut plan, 100.0, 3.0);
     plan.workload.shape = Shape::Uniform;
     plan.wait = Duration::from_millis(20);

@@ -108,8 +108,8 @@ impl World {
             self.check_replica(number, &mut sums);
         }
 
-        // Only the upstream judges this preset, so that its planted bugs must cause a real excess.
-        if self.plan.preset == Some(quotum::Preset::NeverExceed) {
+        // Only the upstream judges a preset, so that its planted bugs must cause a real excess.
+        if self.plan.preset.is_some() {
             return;
         }
 

@@ -20,6 +20,8 @@ impl World {
     /// Sends an arriving request and schedules the next arrival.
     pub(super) fn arrive(&mut self, request: Request) {
         let load = if self.in_calm() { self.plan.calm_load } else { 1.0 };
+        let loads = self.plan.http.iter().flat_map(|http| &http.loads);
+        let load = loads.rev().find(|it| it.from <= self.at).map_or(load, |it| it.factor);
         let next = self.arrivals.next(load);
         if next.at < self.quiet_from() {
             self.queue.push(next.at, Event::Arrival(Box::new(next)));
@@ -36,7 +38,10 @@ impl World {
             let is_ready = self.kubernetes.as_ref().is_none_or(|cluster| cluster.is_ready(*number));
             gets_requests && is_ready && replica.process.as_ref().is_some_and(|process| process.has_deployment)
         };
-        let serving: Vec<usize> = (0..self.replicas.len()).filter(serves).collect();
+        let mut serving: Vec<usize> = (0..self.replicas.len()).filter(serves).collect();
+        if self.plan.judges_recovery() {
+            serving.retain(|replica| self.is_pod_ready(*replica));
+        }
         if serving.is_empty() {
             return;
         }

@@ -36,7 +36,10 @@ impl World {
                 }
                 self.measure_partition();
             }
-            Fault::Flap { slot, period } => self.links.flaps.push((slot, period)),
+            Fault::Flap { slot, period } => {
+                self.links.flaps.push((slot, period));
+                self.record_web_cut(slot, scheduled.until);
+            }
             Fault::Slow { slot, by } => self.links.slow.push((slot, by)),
             Fault::Pause { slot } => self.pause(slot, true),
             Fault::ClockStep { slot, ms } => self.step_clock(slot, ms),

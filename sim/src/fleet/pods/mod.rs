@@ -277,10 +277,10 @@ const TCP_CAPACITY: usize = 256;
 /// The virtual time by which all pods advance in one step. It is the resolution of tokio's timers.
 const STEP: Micros = 1_000;
 
-/// The virtual time per step in fleets of 50 pods or more. Every step costs CPU time for every host, so they use fewer
-/// steps.
+/// The virtual time per step in fleets of 50 pods or more, and in the long runs that judge recovery. Every step costs
+/// CPU time for every host, so they use fewer steps.
 const LONG_STEP: Micros = 5_000;
 
 fn step_of(plan: &Plan) -> Micros {
-    if plan.slots < 50 { STEP } else { LONG_STEP }
+    if plan.slots < 50 && !plan.judges_recovery() { STEP } else { LONG_STEP }
 }

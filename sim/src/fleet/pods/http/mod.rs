@@ -7,6 +7,7 @@ mod callers;
 pub(super) mod jobs;
 mod net;
 mod oracle;
+mod record;
 mod steps;
 pub(super) mod tenants;
 pub(super) mod together;
@@ -19,6 +20,7 @@ use std::sync::Arc;
 
 use quotum::cluster::Cluster;
 use quotum::config::{self, Config, Flags};
+use quotum::ledger::WindowKind;
 use quotum::server::pod::Serving;
 use quotum::server::{Client, Pod};
 use quotum::stub::{Behaviour, Limit, Record, Stub};
@@ -47,6 +49,7 @@ pub(super) struct HttpWorld {
     requests: mpsc::UnboundedSender<ClientRequest>,
     outcomes: Outcomes,
     oracle: HttpOracle,
+    record: record::Record,
     rng: Rng,
     /// The numbers of the upstreams that a fault has cut off. The flag is true if only their responses are lost.
     unreachable: Vec<(usize, bool)>,
@@ -138,6 +141,7 @@ impl HttpWorld {
             requests: asks,
             outcomes: told,
             oracle: judge,
+            record: record::Record::default(),
             rng,
             unreachable: Vec::new(),
             is_measuring: false,
@@ -151,7 +155,11 @@ impl HttpWorld {
 
     /// Returns a limiter builder for the configured deployments.
     pub(in crate::fleet) fn builder(&self) -> Builder {
-        quotum::server::builder(&self.config.deployments)
+        let builder = quotum::server::builder(&self.config.deployments);
+        match self.config.preset {
+            Some(preset) if self.canary != Some(Canary::NoTakeover) => builder.preset(preset),
+            _ => builder,
+        }
     }
 
     fn records(&self) -> Vec<Vec<Record>> {
@@ -176,13 +184,18 @@ fn deployment(number: usize) -> String {
 fn config_text(plan: &Plan, http: &Http, canary: Option<Canary>) -> String {
     let ms = |duration: std::time::Duration| format!("{}ms", duration.as_millis());
     let quota = plan.quotas[0];
-    let window = ms(quota.window().duration());
+    let amount = if canary == Some(Canary::ExcessOfAllowed) { quota.amount() * 11 / 10 } else { quota.amount() };
+    let window = match quota.kind() {
+        WindowKind::Day { .. } => "kind: { day: { time_zone: UTC } }".into(),
+        _ => format!("window: {}", ms(quota.window().duration())),
+    };
     let provider = http.provider.map(|provider| format!("provider: {}", provider.name));
     let mut provider = provider.unwrap_or_else(|| "reserve: bound".into());
     let mut preset = String::new();
-    if plan.preset == Some(Preset::NeverExceed) {
-        preset += "preset: never_exceed\n";
-        provider = format!("provider: {}", if plan.has_fixed_windows() { "none" } else { "anthropic" });
+    if let Some(name) = plan.preset.map(Preset::name) {
+        let is_bucket = matches!(quota.kind(), WindowKind::Bucket { .. });
+        preset = format!("preset: {name}\n");
+        provider = format!("provider: {}", if is_bucket { "anthropic" } else { "none" });
         match canary {
             Some(Canary::PresetFailsOver) => preset += "gossip: { lost_pods: failover }\n",
             Some(Canary::PresetAdmits) => preset += "gossip: { first_window: admit }\n",
@@ -195,7 +208,7 @@ fn config_text(plan: &Plan, http: &Http, canary: Option<Canary>) -> String {
             format!(
                 "  - {{ id: {}, model: m, upstream: 'http://{}/v1', order: {}, wait: {}, edge: {}, tokenizer: bytes, {provider},\n      \
                  timeouts: {{ connect: 1s, first_byte: {}, idle: {} }},\n      \
-                 limits: [{{ unit: tokens, amount: {}, window: {window} }}] }}\n",
+                 limits: [{{ unit: tokens, amount: {amount}, {window} }}] }}\n",
                 deployment(number),
                 upstream(number),
                 1 + number,
@@ -203,7 +216,6 @@ fn config_text(plan: &Plan, http: &Http, canary: Option<Canary>) -> String {
                 ms(plan.edge),
                 ms(http.first_byte),
                 ms(http.idle),
-                quota.amount(),
             )
         })
         .collect();

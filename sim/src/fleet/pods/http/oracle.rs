@@ -193,6 +193,6 @@ impl HttpOracle {
 }
 
 /// Returns the tokens that a request has used so far, or 0 if it was not executed.
-fn used(record: &Record) -> u64 {
+pub(super) fn used(record: &Record) -> u64 {
     if record.status == 200 { record.prompt_tokens + record.completion_tokens.unwrap_or(0) } else { 0 }
 }

@@ -15,7 +15,7 @@ use crate::fleet::world::World;
 use crate::workload::{End, Request};
 
 impl World {
-    fn web(&mut self) -> Option<&mut HttpWorld> {
+    pub(super) fn web(&mut self) -> Option<&mut HttpWorld> {
         self.pods.as_mut()?.web.as_mut()
     }
 
@@ -102,6 +102,7 @@ impl World {
             self.trace.note(&[17, number, self.at, code(outcome)]);
             self.line(Some(sent.replica), || format!("request {number}: {outcome:?}"));
             self.check_outcome(number, sent, outcome);
+            self.record_outcome(sent, outcome);
             let canary = self.options.canary;
             if canary == Some(Canary::SentAgain)
                 && outcome == ClientOutcome::Complete(504)
@@ -186,7 +187,10 @@ impl World {
     /// Checks that, at the end of the run, no request is unanswered or queued and all charges are settled.
     pub(in crate::fleet) fn check_web_end(&mut self) {
         if self.plan.preset == Some(Preset::NeverExceed) {
-            return self.check_peak();
+            self.check_peak();
+        }
+        if self.plan.preset.is_some() {
+            return self.judge_web();
         }
         let now_ms = self.true_ms();
         self.check_upstreams();
