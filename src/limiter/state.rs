@@ -5,7 +5,7 @@
 //! Invariants: only one process has the file at a time, and after a failed write none of its contents are read again.
 //!
 //! Writes are not synced to disk. They survive a killed process but not a machine failure, so a file from before the
-//! last boot is ignored.
+//! last boot gives no rights. Only its records of the fleet's usage are read.
 //!
 //! A new file is renamed into place only after its first record is written. An empty or unreadable file that was
 //! modified since boot is therefore corrupt, and may have recorded shares of any current window.
@@ -56,8 +56,8 @@ impl StateFile {
         // A readable file without a result is from another boot. A corrupt file from this boot is not ignored, because
         // it may have recorded shares of the current windows.
         let saved = Saved::read(&bytes, boot).or_else(|| {
-            let is_ignored = is_new || Saved::is_readable(&bytes) || predates_boot(&file);
-            (!is_ignored).then(|| Saved::unreadable(now))
+            let is_corrupt = !is_new && !Saved::is_readable(&bytes) && !predates_boot(&file);
+            if is_corrupt { Some(Saved::unreadable(now)) } else { Saved::of_other_boot(&bytes, None) }
         });
         Ok(Opened { file: Self(file), saved, boot })
     }

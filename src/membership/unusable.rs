@@ -30,10 +30,15 @@ pub(crate) enum Kind {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Reason {
     Keep,
-    Unreachable { pod: String, is_recounted: bool },
+    Unreachable {
+        pod: String,
+        is_recounted: bool,
+    },
     EarlierRelease(String),
     StillRunning(String),
     UnknownUsage,
+    /// A takeover leaves the window alone, because a pod has run in it without storing its usage.
+    Unrecorded,
     SumMode,
     Disagreement,
 }
@@ -95,6 +100,13 @@ impl Reason {
                 "The window began before the fleet started or was upgraded, so its earlier usage is unknown".into(),
                 "later windows need no action. After a restart with state, this figure includes the earlier usage and any \
                  raise. Next time, reload the config, or restart pods one at a time",
+            ),
+            Self::Unrecorded => (
+                "A pod of an earlier release or with other settings has run in this window, so its earlier usage is \
+                 unknown, and the pods take nothing over"
+                    .into(),
+                "later windows need no action once all pods have whole_limit. To count from zero now, stop all pods, \
+                 delete quotum.state from any state directory, and start them again",
             ),
             Self::SumMode => ("In sum mode, a window keeps its amount".into(), "use the mode strict or elastic"),
             Self::Disagreement => (

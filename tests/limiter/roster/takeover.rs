@@ -1,5 +1,8 @@
 //! The conditions of a takeover, one by one. The simulator's `whole-limit` combines them.
 
+mod amounts;
+mod records;
+
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -7,6 +10,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use quotum::ledger::{Directory, FirstWindow, Ledger, LostPods, NameAnswer, Note, RosterNote, RosterSettings, Saved};
+use quotum::ledger::{WindowKind, Zone};
 use quotum::{Caller, Claim, Preset, Quota};
 
 use super::{LIMIT, START, settings};
@@ -29,6 +33,13 @@ fn daily_bucket() -> Quota {
     Quota::tokens(10_614).per(24 * HOUR).bucket(10_614)
 }
 
+/// Returns a quota of each kind that lasts for over a minute.
+fn long_quotas(amount: u64) -> [Quota; 4] {
+    let tokens = Quota::tokens(amount);
+    let sliding = tokens.per(24 * HOUR).of_kind(WindowKind::SLIDING).unwrap();
+    [tokens.per_day(Zone::UTC).at_once(), tokens.per_day(Zone::UTC), tokens.per(24 * HOUR).bucket(amount), sliding]
+}
+
 /// A fleet with `whole_limit`, whose discovery lists the addresses in `listed`.
 struct Pods {
     fleet: Fleet,
@@ -37,6 +48,8 @@ struct Pods {
     lost_pods: LostPods,
     /// Whether each address has its own DNS name.
     has_names: bool,
+    /// Whether a single pod looks for peers too, as it must for a rollout.
+    has_seeds: bool,
 }
 
 impl Pods {
@@ -44,7 +57,7 @@ impl Pods {
         let mut fleet = Fleet::new(quota, START + 10 * 24 * 3_600_000);
         fleet.preset = Some(Preset::WholeLimit);
         let listed = Vec::from_iter(0..listed);
-        Self { fleet, listed, settings: settings(), lost_pods: LostPods::Failover, has_names: false }
+        Self { fleet, listed, settings: settings(), lost_pods: LostPods::Failover, has_names: false, has_seeds: false }
     }
 
     fn with_state(mut self, name: &str) -> Self {
@@ -60,7 +73,8 @@ impl Pods {
 
     fn start(&mut self, slots: impl IntoIterator<Item = usize>) {
         for slot in slots {
-            let directory = if self.listed.len() == 1 { Directory::Alone } else { Directory::Name };
+            let is_alone = self.listed.len() == 1 && !self.has_seeds;
+            let directory = if is_alone { Directory::Alone } else { Directory::Name };
             let pod = self.fleet.start(slot, directory, self.settings);
             self.fleet.pods[pod].limiter.set_lost_pods(self.lost_pods);
         }
@@ -117,6 +131,31 @@ impl Pods {
             self.stop(old);
             self.listed.retain(|it| address(*it) != self.fleet.pods[old].addr);
         }
+    }
+
+    /// Stops all pods gracefully, or kills them. Returns the numbers of their addresses.
+    fn end_all(&mut self, is_graceful: bool) -> Vec<usize> {
+        if is_graceful {
+            self.live().into_iter().for_each(|pod| self.fleet.pods[pod].limiter.with_ledger(|it, _| it.close_state()));
+        }
+        self.crash_all();
+        self.fleet.pass(1_000);
+        self.listed.clone()
+    }
+
+    fn restart_all(&mut self, is_graceful: bool) {
+        let slots = self.end_all(is_graceful);
+        self.start(slots);
+    }
+
+    /// Spends this much in the whole fleet.
+    fn take(&mut self, amount: u64) {
+        let mut left = amount;
+        for pod in self.live() {
+            left -= (0..left).take_while(|_| self.fleet.pods[pod].try_take(1)).count() as u64;
+        }
+        assert_eq!(left, 0);
+        self.run(1);
     }
 
     /// Returns what the live pods can spend once a takeover is due.

@@ -2,16 +2,28 @@
 //! (docs/internals/takeover.md).
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use crate::membership::Fleet;
+use crate::message::ReplicaId;
 use crate::message::recount::{RowKey, WindowKey};
 use crate::protocols::deployments::Deployments;
 use crate::protocols::deployments::limits::KeyState;
 use crate::protocols::deployments::recount::totals::Total;
 use crate::protocols::deployments::recount::{is_long, is_recounted};
-use crate::protocols::deployments::takeover::pods::{CountedPeer, CountedPods};
+use crate::protocols::deployments::takeover::pods::CountedPods;
 use crate::protocols::deployments::takeover::rule::KnownUsage;
 use crate::quota::{EPSILON, KeyNo, LimitNo, Timestamp, Window};
+
+/// A peer that sends frames in this many ticks, but no summary, is taken to send none. Summaries are repeated five times
+/// in that time.
+const SUMMARY_OVERDUE_TICKS: u64 = 100;
+
+/// The same for a peer that has ended since. A pod sends its summary in the three ticks after it learns of a new one.
+const SUMMARY_EXPECTED_TICKS: u64 = 4;
+
+/// For how long after its start a process may still be loading its limits. LiteLLM reads its database every 30 s.
+const LOADING_TIME: Duration = Duration::from_secs(60);
 
 impl KeyState {
     /// Returns the running window, or a bucket's unexpired slices from the newest to the oldest.
@@ -54,7 +66,7 @@ impl Deployments {
             }
         }
 
-        // Releases without takeovers do record the usage of the windows that they recount.
+        // Pods without takeovers do record the usage of the windows that they recount, until all of them restart.
         let is_covered = is_recounted(state.key.quota) && window.start() >= history.coverage.since;
         known.is_incomplete &= !is_covered;
         known
@@ -110,41 +122,84 @@ impl Deployments {
         replaced.map(|window| self.recount.history.usage(window)).fold(0, u64::saturating_add)
     }
 
-    /// Returns whether an older peer has yet to say if it keeps a record of this quota's usage.
+    /// Returns whether an older peer has yet to show if it keeps a record of this quota's usage.
     pub(super) fn awaits_summary(&self, pods: &CountedPods, key: KeyNo) -> bool {
-        let quota = self.limits.keys[key].key.quota;
-        let mut older = pods.peers.iter().filter(|peer| peer.is_older && peer.is_reachable);
-        is_long(quota) && !is_recounted(quota) && older.any(|peer| !self.recount.peers.contains_key(&peer.id))
+        let older = pods.peers.iter().filter(|peer| peer.is_older && peer.is_reachable).map(|peer| peer.id);
+        // A peer that has just ended is awaited until the end of this tick, when its windows are marked.
+        let mut awaited = older.chain(self.recount.ticks_without_summary.keys().copied());
+        is_long(self.limits.keys[key].key.quota) && awaited.any(|peer| self.takes_over(peer).is_none())
     }
 
-    /// Marks the slices of a long bucket that began before this replica started, if an older peer keeps no record of them.
-    pub(super) fn mark_unrecorded_usage(&mut self, fleet: &Fleet, pods: &CountedPods, key: KeyNo, now: Timestamp) {
-        self.mark_predecessors_usage(key, now);
+    /// Returns whether a peer's release and settings allow takeovers, if that is known.
+    fn takes_over(&self, peer: ReplicaId) -> Option<bool> {
+        // Peers with `keep`, and those of 0.4.0, never send a summary.
+        let ticks = self.recount.ticks_without_summary.get(&peer);
+        let is_overdue = ticks.is_some_and(|ticks| *ticks > SUMMARY_OVERDUE_TICKS);
+        let announced = self.recount.peers.get(&peer).map(|summary| summary.takes_over);
+        announced.or(is_overdue.then_some(false))
+    }
 
-        let state = &self.limits.keys[key];
-        // Only long buckets and sliding windows can lack a record. Peers without takeovers still record recounted
-        // windows.
-        if !is_long(state.key.quota) || is_recounted(state.key.quota) {
+    /// Marks the long windows that began before this replica started, if an older peer may lack a record of their
+    /// usage. Call it once in each tick.
+    pub(super) fn watch_older_peers(&mut self, fleet: &Fleet, now: Timestamp) {
+        if !fleet.roster.allows_takeover() {
             return;
         }
 
-        let has_row = |peer: &CountedPeer| {
-            state.open.values().any(|account| peer.index.is_some_and(|index| account.peers.contains_key(&index)))
-        };
-        let mut older = pods.peers.iter().filter(|peer| peer.is_older && peer.is_reachable);
-        if older.any(|peer| self.lacks_takeover(peer) && has_row(peer)) {
-            for slice in state.unexpired_slices(now).filter(|slice| slice.start() < fleet.roster.me().started()) {
-                self.recount.history.record_total(WindowKey::of(&state.key, slice), Total::UNRECORDED, now);
+        let me = fleet.roster.me();
+        let ids = fleet.roster.everybody().map(|(id, ..)| id);
+        let older = BTreeSet::from_iter(ids.filter(|id| *id < me && fleet.is_reachable(*id, now)));
+
+        // A peer can end before its summary is overdue. It then counts as one that sends none.
+        let recount = &mut self.recount;
+        recount.ticks_without_summary.retain(|id, _| !recount.peers.contains_key(id));
+        let mut ended = recount.ticks_without_summary.iter().filter(|(id, _)| !older.contains(id));
+        let has_ended_without_summary = ended.any(|(_, ticks)| *ticks >= SUMMARY_EXPECTED_TICKS);
+        recount.ticks_without_summary.retain(|id, _| older.contains(id));
+
+        // A crashed peer stays reachable for some ticks, which must not count.
+        for id in older.iter().filter(|id| !recount.peers.contains_key(id)) {
+            let has_sent = fleet.peers.get(*id).is_some_and(|peer| now.since(peer.last_seen) <= fleet.time.interval);
+            *recount.ticks_without_summary.entry(*id).or_default() += u64::from(has_sent);
+        }
+
+        if has_ended_without_summary || older.iter().any(|id| self.takes_over(*id) == Some(false)) {
+            self.mark_long_windows(me.started(), now);
+        }
+    }
+
+    /// Marks the usage of all long windows and slices that began at or before `until` as unrecorded.
+    fn mark_long_windows(&mut self, until: Timestamp, now: Timestamp) {
+        let in_force = self.limits.numbers().flat_map(|limit| self.limits.in_force(limit, now));
+        // The active quotas include those that only peers have configured.
+        let keys = BTreeSet::from_iter(in_force.chain(self.limits.active.iter().copied()));
+
+        for key in keys {
+            if is_long(self.limits.keys[key].key.quota) {
+                self.mark_unrecorded(key, until, now);
             }
         }
     }
 
-    /// Marks the windows that the previous process may have used, if it did not store their usage.
-    fn mark_predecessors_usage(&mut self, key: KeyNo, now: Timestamp) {
-        let Some(checkpoint) = &self.checkpoint else { return };
+    /// Marks the usage of a quota's windows or slices that began at or before `until` as unrecorded.
+    fn mark_unrecorded(&mut self, key: KeyNo, until: Timestamp, now: Timestamp) {
         let state = &self.limits.keys[key];
-        for slice in state.unexpired_slices(now).filter(|slice| checkpoint.lacks_usage_of(&state.key, *slice)) {
+        for slice in state.unexpired_slices(now).filter(|slice| slice.start() <= until) {
             self.recount.history.record_total(WindowKey::of(&state.key, slice), Total::UNRECORDED, now);
+        }
+    }
+
+    /// Marks a quota's usage as unrecorded if the previous process stored no usage, and may have spent a share of it.
+    ///
+    /// It matters for short windows, and for limits that a reload adds. `confirm_stored_usage` marks all others.
+    pub(super) fn mark_predecessors_usage(&mut self, key: KeyNo, now: Timestamp) {
+        let Some(checkpoint) = &self.checkpoint else { return };
+        let Some(until) = checkpoint.unrecorded_until() else { return };
+        let state = &self.limits.keys[key];
+
+        // A process that has emptied a bucket leaves no record of it.
+        if state.slices.lifetime > 1 || checkpoint.has_record(&state.key, state.window_at(now)) {
+            self.mark_unrecorded(key, until, now);
         }
     }
 
@@ -169,20 +224,43 @@ impl Deployments {
         }
     }
 
+    /// Handles a new configuration in a process whose predecessor may have stored no usage.
+    pub(crate) fn confirm_usage_after_reload(&mut self, fleet: &mut Fleet, now: Timestamp) {
+        // Without any limit, the configuration is probably still to come.
+        if !fleet.roster.is_whole_limit() || self.limits.numbers().next().is_none() {
+            return;
+        }
+
+        let is_loading = self.takeovers.expects_limits && now.since(fleet.roster.me().started()) < LOADING_TIME;
+        if is_loading {
+            self.store_unrecorded_usage(fleet, now);
+        }
+        self.confirm_stored_usage(fleet);
+    }
+
     /// Notes in the state file that it has all usage, once the long windows of an earlier release have been marked in it.
     pub(super) fn confirm_stored_usage(&mut self, fleet: &mut Fleet) {
         if self.checkpoint.as_ref().is_none_or(|checkpoint| checkpoint.has_all_usage()) {
             return;
         }
 
-        let now = fleet.time.now;
-        for key in Vec::from_iter(self.limits.numbers().flat_map(|limit| self.limits.in_force(limit, now))) {
-            self.store_usage(fleet, key, now);
-        }
+        self.store_unrecorded_usage(fleet, fleet.time.now);
         if let Some(checkpoint) = &mut self.checkpoint
             && !checkpoint.set_has_all_usage()
         {
             self.stop_persisting(fleet);
+        }
+    }
+
+    /// Marks the long windows in which the previous process ran without storing usage, and stores the marks.
+    ///
+    /// That includes windows of which it has no record, because a pod that joins a spent window gets no rights.
+    fn store_unrecorded_usage(&mut self, fleet: &mut Fleet, now: Timestamp) {
+        let Some(until) = self.checkpoint.as_ref().and_then(|checkpoint| checkpoint.unrecorded_until()) else { return };
+
+        self.mark_long_windows(until, now);
+        for key in Vec::from_iter(self.limits.numbers().flat_map(|limit| self.limits.in_force(limit, now))) {
+            self.store_usage(fleet, key, now);
         }
     }
 

@@ -5,7 +5,8 @@
 //! `actor` is a replica's local index. `fleet.attached` is false on a standalone replica, which has no peers.
 
 pub(crate) mod admit;
-pub(crate) mod buckets;
+pub(crate) mod amounts;
+mod buckets;
 pub(crate) mod bursts;
 mod closed;
 pub(crate) mod excess;

@@ -60,6 +60,7 @@ impl Deployments {
         fleet.notes.ignored.impossible_gift += u64::from(rejected > 0);
 
         let peer = account.peers.get_mut(&actor).expect("merged above");
+        let is_latest = from == row.replica && row.version >= u64::from(peer.version);
         if changed {
             // Logging the change makes this replica relay the row to other peers.
             peer.changed = self.cursors.changes.record(RowId { key, window: window.number(), actor });
@@ -76,6 +77,10 @@ impl Deployments {
             self.record_match(limit, row);
         } else {
             self.record_mismatch(fleet, row, now); // Only the amount differs, so the peer's transfers are still valid.
+        }
+
+        if is_latest {
+            self.record_peer_amount(fleet, row, window);
         }
 
         if credit > 0 {

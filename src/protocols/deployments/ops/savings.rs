@@ -38,15 +38,17 @@ impl KeyState {
         (amount > 0).then_some(Share { slice, amount })
     }
 
-    /// Adds a share to the current slice. It is dropped if it cannot be spent now or that slice is not open.
-    fn add_savings(&mut self, share: Share, now: Timestamp) {
+    /// Adds a share to the current slice. It is dropped if it cannot be spent now or that slice is not open. Returns
+    /// the amount that was added.
+    fn add_savings(&mut self, share: Share, now: Timestamp) -> u64 {
         let current = self.window_at(now).number();
         if self.spendable_slice(share.slice, now).is_some()
             && let Some(carry) = &mut self.carry
             && let Some(account) = self.open.get_mut(&current)
         {
-            carry.add_savings(share, account, &self.ring);
+            return carry.add_savings(share, account, &self.ring);
         }
+        0
     }
 }
 
@@ -210,9 +212,9 @@ impl Deployments {
         let state = &mut self.limits.keys[key];
         if state.open.contains_key(&state.window_at(now).number()) {
             for share in checkpoint.take_savings(&state.key, now) {
-                state.add_savings(share, now);
+                let added = state.add_savings(share, now);
                 // Peers may have taken over these tokens while no process ran here, so they can be taken back.
-                self.takeovers.add_restored(Shape::of(&state.key), state.window_at(now), share.amount);
+                self.takeovers.add_restored(Shape::of(&state.key), state.window_at(now), added);
             }
         }
     }

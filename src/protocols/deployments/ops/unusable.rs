@@ -9,8 +9,9 @@ use crate::membership::Fleet;
 use crate::membership::roster::LostPods;
 use crate::membership::unusable::{Kind, Reason, Unusable};
 use crate::message::ReplicaId;
+use crate::message::recount::WindowKey;
 use crate::protocols::deployments::Deployments;
-use crate::protocols::deployments::recount::is_recounted;
+use crate::protocols::deployments::recount::{is_long, is_recounted};
 use crate::quota::{KeyNo, Mode, Quota, Timestamp, Window};
 
 /// With a majority, a silent pod is skipped within this time, unless the gossip interval is over a second.
@@ -28,6 +29,7 @@ impl Deployments {
         for key in limits.flat_map(|(number, _)| self.limits.in_force(number, now)) {
             let state = &self.limits.keys[key];
             if !is_recounted(state.key.quota) {
+                found.extend(self.withheld_from_takeover(fleet, key, now));
                 continue;
             }
 
@@ -38,6 +40,7 @@ impl Deployments {
                 self.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.has_record(&state.key, window));
             // Rights can be missing only after a restart or a change in the fleet during this window.
             let has_changed = is_resumed || fleet.has_changed_in(window, now);
+            let is_unrecorded = fleet.roster.allows_takeover() && !self.can_take_over(fleet, key, now);
             // A takeover finds all missing rights, except those of a pod that is silent and still counts.
             let is_taken_over = self.can_take_over(fleet, key, now) && !fleet.has_silent_holder(SKIPPED_WITHIN, now);
             // `MAX_AMOUNT` is the placeholder quota of an unlimited deployment.
@@ -50,13 +53,45 @@ impl Deployments {
                 if amount == 0 {
                     continue;
                 }
-                let cause = if has_rights { self.why_not_recounted(fleet, window, kind, now) } else { Reason::SumMode };
+                let cause = if !has_rights {
+                    Reason::SumMode
+                } else if is_unrecorded {
+                    Reason::Unrecorded
+                } else {
+                    self.why_not_recounted(fleet, window, kind, now)
+                };
                 let limit = self.limits[state.limit].name.clone();
                 found.push(Unusable { limit, quota, kind, amount, until: window.end(), cause });
             }
         }
 
         found
+    }
+
+    /// Returns the part of a long bucket or sliding window that is not taken over, because it may have been used.
+    fn withheld_from_takeover(&self, fleet: &Fleet, key: KeyNo, now: Timestamp) -> Option<Unusable> {
+        let state = &self.limits.keys[key];
+        if !is_long(state.key.quota) || !fleet.roster.takes_over(now) {
+            return None;
+        }
+        let unrecorded =
+            state.unexpired_slices(now).find(|slice| self.known_usage(fleet, key, *slice).is_incomplete)?;
+
+        let pods = self.pods_for_takeover(fleet, now)?;
+        let mut window = self.running_window(fleet, &pods, key, now)?;
+        for usage in &mut window.usage {
+            usage.is_incomplete = false;
+        }
+        let amount = u64::try_from(window.gap()).ok().filter(|amount| *amount > 0)?;
+
+        Some(Unusable {
+            limit: self.limits[state.limit].name.clone(),
+            quota: state.version_at(now).quota,
+            kind: Kind::Missing,
+            amount,
+            until: WindowKey::of(&state.key, unrecorded).end,
+            cause: Reason::Unrecorded,
+        })
     }
 
     /// Returns how much of the running window's released quota is not used, not held by a reachable replica, and not a
@@ -118,7 +153,7 @@ impl Deployments {
         let silent = peer(&|id| !fleet.is_reachable(id, now)).or_else(|| Some(roster.unresolved().next()?.to_string()));
 
         // A reachable peer that is not in `recount.peers` has sent no summary, as earlier releases do not. The history
-        // has all usage only of the windows from `coverage.since` on.
+        // has all usage only of the windows from `coverage.since` on, but a takeover also counts stored totals.
         if !fleet.attached && kind == Kind::Missing {
             Reason::UnknownUsage
         } else if roster.lost_pods() == LostPods::Keep {
@@ -128,7 +163,7 @@ impl Deployments {
             }
         } else if let Some(pod) = peer(&|id| fleet.is_reachable(id, now) && !self.recount.peers.contains_key(&id)) {
             Reason::EarlierRelease(pod)
-        } else if window.start() < self.recount.history.coverage.since {
+        } else if window.start() < self.recount.history.coverage.since && !roster.allows_takeover() {
             Reason::UnknownUsage
         } else if let Some(pod) = silent {
             Reason::Unreachable { pod, is_recounted: true }

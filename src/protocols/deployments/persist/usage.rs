@@ -33,13 +33,9 @@ impl Checkpoint {
         self.put(index, &Rights::of_usage(key, window, total).encode(index))
     }
 
-    /// Returns whether the previous process may have used a window or slice without storing that.
-    pub(crate) fn lacks_usage_of(&self, key: &Key, window: Window) -> bool {
-        let Some(until) = self.usage.unrecorded_until else { return false };
-
-        // A process that has emptied a bucket leaves no record of it.
-        let was_used = key.quota.lifetime() > 1 || self.has_record(key, window);
-        was_used && window.start() <= until
+    /// If the previous process did not store usage, returns the start of the latest window in which it ran.
+    pub(crate) const fn unrecorded_until(&self) -> Option<Timestamp> {
+        self.usage.unrecorded_until
     }
 
     pub(crate) const fn has_all_usage(&self) -> bool {

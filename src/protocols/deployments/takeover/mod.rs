@@ -7,7 +7,9 @@ pub(crate) mod rule;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::quota::{Shape, Timestamp, Window};
+use crate::message::ReplicaId;
+use crate::message::recount::WindowKey;
+use crate::quota::{Quota, Shape, Timestamp, Window};
 
 #[derive(Debug, Default)]
 pub(crate) struct Takeovers {
@@ -17,6 +19,10 @@ pub(crate) struct Takeovers {
     pub(crate) revision: u64,
     /// The number of skipped members at the last tick.
     pub(crate) skipped: usize,
+    /// Whether this process may load some of its limits only after it has joined.
+    pub(crate) expects_limits: bool,
+    /// The quota, with its amount, that is in force at each peer in the running long windows.
+    pub(crate) peer_quotas: BTreeMap<(WindowKey, ReplicaId), Quota>,
     /// The running windows that have a gap, or in which this replica has issued rights.
     by_shape: BTreeMap<Shape, Takeover>,
 }
@@ -79,5 +85,8 @@ impl Takeovers {
 
     pub(crate) fn forget_ended(&mut self, now: Timestamp) {
         self.by_shape.retain(|_, takeover| now < takeover.window_end);
+        while let Some(ended) = self.peer_quotas.first_entry().filter(|entry| entry.key().0.end <= now) {
+            ended.remove();
+        }
     }
 }

@@ -1,5 +1,7 @@
 //! The arithmetic of a takeover.
 
+use crate::quota::Quota;
+
 /// A gap of less than one part in this many of the capacity is not issued.
 const RESOLUTION: u64 = 100;
 
@@ -33,9 +35,10 @@ pub(crate) struct KnownUsage {
 pub(crate) struct Window {
     /// The amount of the window, or the refill of one slice.
     pub(crate) amount: u64,
-    /// What has been released of the window, or the capacity of a bucket, within the provider's limit.
+    /// What has been released of the window, or the capacity of a bucket, within the provider's limit. Like `amount`,
+    /// it follows the largest amount that is in force at any pod.
     pub(crate) released: u64,
-    /// The same under the configured amount, if that is lower than the one in force.
+    /// The same under this replica's amount, or under its configured one if that is lower.
     pub(crate) usable: u64,
     /// The usage of the windows that this one has replaced.
     pub(crate) replaced: u64,
@@ -52,10 +55,11 @@ impl Window {
         let missing = self.missing();
         let gap = if missing > 0 { missing } else { -self.surplus() };
         // Only a small positive gap is ignored. A surplus counts however small it is.
-        if (0..i128::from(self.released / RESOLUTION)).contains(&gap) {
+        if (0..i128::from(self.usable / RESOLUTION)).contains(&gap) {
             return 0;
         }
-        gap.clamp(-i128::from(self.released), self.released.into()) as i64
+        // After an amount was lowered, the surplus can be many times the new one.
+        gap.clamp(-i128::from(Quota::MAX_AMOUNT), self.released.into()) as i64
     }
 
     /// Returns how far the rights that pods hold or may hold fall short of the least that must be left.
@@ -125,6 +129,7 @@ mod tests {
         assert_eq!(window(&[30], &[50, 50]).gap(), -30);
         assert_eq!(window(&[0, 0, 0], &[299]).gap(), 0, "less than 1% is not issued");
         assert_eq!(window(&[0, 0, 0], &[301]).gap(), -1, "any surplus is taken back");
+        assert_eq!(window(&[30], &[290, 290, 290]).gap(), -800, "the amount was lowered from 900");
         assert_eq!(window(&[130], &[20]).gap(), -20, "only unspent rights can be taken back");
     }
 

@@ -41,6 +41,8 @@ pub(crate) struct ClassShares {
     /// This replica's share of the quota being divided among classes, plus shares received from leaving replicas, minus
     /// what it handed off when leaving.
     share: i64,
+    /// Whether the latest change of `amount` has lowered it, and `share` with it.
+    was_lowered: bool,
     /// Whether all replicas spend from one common balance instead of owning shares, as in `sum` mode. Peers' usage then
     /// counts against the local class shares too.
     is_common: bool,
@@ -177,6 +179,7 @@ impl ClassShares {
             release_step,
             amount: amount.max(1),
             share: share as i64,
+            was_lowered: false,
             is_common: false,
             classes: classes.collect(),
             reports: BTreeMap::new(),
@@ -194,7 +197,10 @@ impl ClassShares {
 
     /// Shrinks this replica's share by rights that were taken back, so that no class keeps a part of them set aside.
     pub(crate) fn remove_share(&mut self, amount: u64) {
-        self.share = self.share.saturating_sub_unsigned(amount).max(0);
+        // One replica takes back the surplus of a lowered amount for all, but each has shrunk its own share already.
+        if !self.was_lowered {
+            self.share = self.share.saturating_sub_unsigned(amount).max(0);
+        }
     }
 
     /// Follows a change of the window's amount. A larger share arrives separately, with its rights.
@@ -202,6 +208,7 @@ impl ClassShares {
         let shrunk = |amount: i64| (i128::from(amount) * i128::from(to.min(from)) / i128::from(from)) as i64;
         self.amount = ((u128::from(self.amount) * u128::from(to) / u128::from(from)) as u64).max(1);
         self.share = shrunk(self.share);
+        self.was_lowered = to < from;
         for class in &mut self.classes {
             class.carried = shrunk(class.carried);
         }
