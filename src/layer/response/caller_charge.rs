@@ -114,6 +114,10 @@ impl Payer {
         }
 
         let mut ticket = self.estimates.enter(caller);
+        for quota in caller.quotas() {
+            ticket.debts.set_in_force(quota);
+        }
+
         let repaid = Repaid::begin(self, demand, &mut ticket);
         let (first_limits, expected) =
             repaid.as_ref().map_or((caller, demand), |repaid| (&repaid.caller, &repaid.expected));

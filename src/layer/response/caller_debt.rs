@@ -66,10 +66,12 @@ pub(super) fn owe(caller: &Caller, ticket: &Ticket, quota: Quota, amount: u64, u
 async fn repay_until_done(caller: Caller, quota: Quota, until: Timestamp, ticket: Ticket) {
     let (tolerated, suspended) = SUSPENSION_WINDOWS;
     let left = || ticket.debts.find(|debt| (debt.quota, debt.until) == (quota, until) && caller.now() < until);
-    let (Some(limit), Some(first)) = (caller.only(quota), left()) else { return };
+    let Some(first) = left() else { return };
 
     // A debt that begins later has its own task.
-    while left().is_some_and(|debt| debt.since == first.since) {
+    while let Some(debt) = left().filter(|debt| debt.since == first.since) {
+        // The repayment opens each window, which would otherwise keep an amount that has been lowered since.
+        let Some(limit) = caller.only_with_amount(debt.in_force).or_else(|| caller.only(quota)) else { return };
         let now = caller.now();
         // A caller whose debt lasts this long loses its slow start for a while.
         if now.since(first.since) > span(quota) * tolerated {

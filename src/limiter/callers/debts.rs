@@ -97,6 +97,14 @@ impl OwnDebts {
         self.inner.change_debts(|debts, _| debts.repay(self.caller, quota, max, at))
     }
 
+    /// Records that a request had this limit, whose amount may have changed since a debt arose.
+    pub(crate) fn set_in_force(&self, quota: Quota) {
+        let key = |quota| DebtKey::new(self.caller, quota);
+        if self.find(|debt| debt.in_force != quota && key(debt.quota) == key(quota)).is_some() {
+            self.inner.change_debts(|debts, _| debts.set_in_force(key(quota), quota));
+        }
+    }
+
     pub(crate) fn suspend(&self, quota: Quota, until: Timestamp) {
         self.inner.change_debts(|debts, _| debts.suspend(DebtKey::new(self.caller, quota), until));
     }

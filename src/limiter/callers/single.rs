@@ -62,6 +62,15 @@ impl Caller {
         let is_match = |limited: &&CallerQuota| limited.quota.for_callers().map(shape) == Some(shape(slice));
         self.of.limits.iter().find(is_match).map(|limited| single(self.id, &self.of, limited))
     }
+
+    /// Like [`Self::only`], but a short window gets the amount of `quota`. A long one always has its current amount.
+    pub(crate) fn only_with_amount(&self, quota: Quota) -> Option<Self> {
+        let only = self.only(quota)?;
+        let Some(limited) = only.of.limits.iter().find(|limited| limited.table().is_some()) else { return Some(only) };
+
+        let amount = quota.for_callers()?.amount();
+        Some(single(self.id, &self.of, &CallerQuota { quota, amount, ..limited.clone() }))
+    }
 }
 
 impl CallerPermit {

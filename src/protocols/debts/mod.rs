@@ -74,6 +74,8 @@ struct Reset {
 pub(crate) struct Debt {
     /// The limit under which it arose. No window repays more than that, so a raise is usable at once.
     pub(crate) quota: Quota,
+    /// The limit that the caller's latest request at this replica had. The windows that repay the debt have its amount.
+    pub(crate) in_force: Quota,
     pub(crate) amount: u64,
     pub(crate) since: Timestamp,
     /// When it is forgotten. That is never for a known overrun under slow start.
@@ -200,7 +202,7 @@ impl Debts {
         }
 
         // With `window_end` at `now`, no window has repaid anything yet.
-        own.push(Debt { quota, amount, since: now, until, paid: 0, window_end: now });
+        own.push(Debt { quota, in_force: quota, amount, since: now, until, paid: 0, window_end: now });
         true
     }
 
@@ -217,6 +219,13 @@ impl Debts {
 
         own.retain(|debt| debt.amount > 0);
         paid
+    }
+
+    /// Records the limit that now applies to the debts at this replica.
+    pub(crate) fn set_in_force(&mut self, key: DebtKey, quota: Quota) {
+        for debt in self.accounts.get_mut(&key).into_iter().flat_map(|account| &mut account.own) {
+            debt.in_force = quota;
+        }
     }
 
     /// Suspends slow start, unless the debt has just been reset.
