@@ -144,6 +144,7 @@ pub(crate) enum Canary {
     OutputUnderreported,
     RuleDropped,
     TeamsMerged,
+    RaiseForgivesDebt,
     RetryAfterTooLong,
     RetryAfterHalved,
     RetryAfterDoubled,
@@ -495,6 +496,7 @@ impl Canary {
         (Self::OutputUnderreported, "tenants-output-underreported", "only 10% of each output is charged", "tenants"),
         (Self::RuleDropped, "tenants-rule-dropped", "only the first rule of the callers file applies", "tenants"),
         (Self::TeamsMerged, "tenants-teams-merged", "all keys are charged to one team", "tenants"),
+        (Self::RaiseForgivesDebt, "tenants-raise-forgives", "a raised limit forgets its debts", "tenants-debts"),
         (Self::RetryAfterTooLong, "tenants-retry-after", "every 429 has a retry-after of one minute", "tenants"),
         // Bugs in the presets, and in providers' buckets.
         (Self::PresetKeeps, "preset-keeps", "whole_limit selects lost_pods: keep", "life"),

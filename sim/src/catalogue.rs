@@ -92,7 +92,8 @@ const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "swarm-strict",
         description: "the seeds of swarm, with mode strict and fixed windows that never change",
-        default_seeds: 10,
+        // Half of its runs are those of `swarm`, so a default sweep runs only its regression seeds.
+        default_seeds: 0,
         twice_every: 10,
         draw: swarm_faults,
         requires: Requires { sometimes: &[OVERRUN_EXCEEDS], ..Requires::NOTHING },
@@ -108,7 +109,8 @@ const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "swarm-amounts",
         description: "the seeds of swarm, with limits that change only in amount",
-        default_seeds: 5,
+        // Most of its runs are those of `swarm`, so a default sweep runs only its regression seeds.
+        default_seeds: 0,
         twice_every: 6,
         draw: swarm_amounts,
         requires: Requires::NOTHING,

@@ -156,6 +156,8 @@ impl Script {
     }
 }
 
+pub(crate) const STARVATION_INVARIANT: &str = "no request blocks or starves a teammate";
+
 pub(crate) const WAIT_INVARIANT: &str = "a small class does not wait for a job";
 
 /// The invariant that a job uses the limit beside a small class.

@@ -43,6 +43,17 @@ pub(super) const SCENARIOS: &[Scenario] = &[
             ..Requires::NOTHING
         },
     },
+    Scenario {
+        name: "tenants-debts",
+        description: "a tenant with a deep debt keeps sending for ten windows, while its limit is raised and lowered",
+        default_seeds: 10,
+        twice_every: 50,
+        draw: super::tenants::draw_debts,
+        requires: Requires {
+            sometimes: &[("a debt of over two windows", 0.5), ("served in debt after a raise", 0.1)],
+            ..Requires::NOTHING
+        },
+    },
     super::together::SCENARIO,
     super::jobs::SCENARIO,
     super::jobs_chats::SCENARIO,

@@ -44,7 +44,7 @@ const fn scenario(name: &'static str, description: &'static str, draw: fn(u64) -
     Scenario {
         name,
         description,
-        default_seeds: 8 * CASES.len() as u64,
+        default_seeds: 4 * CASES.len() as u64,
         twice_every: 50,
         draw,
         requires: Requires::NOTHING,

@@ -47,11 +47,7 @@ pub(super) fn draw(seed: u64) -> Plan {
         requests: rng.pick(&[6, 12, 30]),
         end: START + (3 * window).min(7_000),
     };
-    let mut plan = pods(base_plan(seed, rng, scale.pods, 60));
-    plan.phase -= plan.phase % 1_000;
-    plan.end = scale.end * 1_000;
-    plan.interval = Duration::from_millis(rng.pick(&[100, 250]));
-    plan.settings.first_window = FirstWindow::Admit;
+    let mut plan = base(seed, rng, scale);
 
     plan.preset = crate::preset::draw("tenants", seed);
     let mut setup = setup(rng, scale, Overruns::draw(seed));
@@ -71,6 +67,57 @@ pub(super) fn draw(seed: u64) -> Plan {
     let outages = (0..rng.pick(&[0, 0, 0, 1, 2])).map(|_| outage(rng, scale, &setup)).collect();
     let addresses = rng.pick(&[1, 3]);
     plan.tenants = Some(Script { versions: versions(rng, scale, setup), requests, outages, addresses });
+    plan
+}
+
+/// Draws a run of ten windows, in which one tenant runs up a debt of several windows and then keeps sending too much.
+pub(super) fn draw_debts(seed: u64) -> Plan {
+    let rng = &mut Rng::stream(seed, "debts");
+    let window = 2_000;
+    let tokens = rng.pick(&[4_000, 10_000]);
+    let scale = Scale { pods: rng.pick(&[1, 2, 3]), window, tokens, requests: 30, end: START + 10 * window };
+    let mut plan = base(seed, rng, scale);
+
+    let overruns = Overruns::draw(seed);
+    let mut setup = setup(rng, scale, overruns);
+    let unit = rng.pick(&[Unit::Tokens, Unit::OutputTokens]);
+    let parts = rng.chance(0.1).then_some(2);
+    let limit = Limit { unit, amount: tokens * parts.map_or(1, |parts| parts + 1), window, parts };
+    setup.rules = vec![Rule { each: &["user"], limits: vec![limit] }];
+    plan.preset = crate::preset::draw("tenants-debts", seed);
+    if plan.preset.is_some() {
+        use_preset(rng, scale, &mut setup);
+    }
+    // Either of these settings would prevent a deep debt.
+    for deployment in &mut setup.deployments {
+        deployment.reserve = "auto";
+        deployment.tight = None;
+    }
+
+    let debtor = setup.tenants.len() - 1;
+    setup.tenants[debtor].own.clear();
+    let mut requests = steady(rng, scale, 0);
+    requests.extend(indebted(rng, scale, debtor));
+    requests.sort_by_key(|request| request.at);
+
+    let mut versions = vec![Version { loaded: vec![0; scale.pods], setup: setup.clone(), invalid: None }];
+    let mut at = START;
+    for _ in 0..rng.pick(&[0, 1, 1, 2, 3]) {
+        at += rng.between(window / 2, 3 * window);
+        let limit = &mut setup.rules[0].limits[0];
+        limit.amount = limit.amount * rng.pick(&[50, 150, 200, 300]) / 100;
+        let loaded = (0..scale.pods).map(|_| at + rng.below(400)).collect();
+        versions.push(Version { loaded, setup: setup.clone(), invalid: None });
+    }
+    Plan { tenants: Some(Script { versions, requests, outages: Vec::new(), addresses: 1 }), ..plan }
+}
+
+fn base(seed: u64, rng: &mut Rng, scale: Scale) -> Plan {
+    let mut plan = pods(base_plan(seed, rng, scale.pods, 60));
+    plan.phase -= plan.phase % 1_000;
+    plan.end = scale.end * 1_000;
+    plan.interval = Duration::from_millis(rng.pick(&[100, 250]));
+    plan.settings.first_window = FirstWindow::Admit;
     plan
 }
 
@@ -256,6 +303,25 @@ fn steady(rng: &mut Rng, scale: Scale, tenant: usize) -> Vec<Request> {
         let pod = if moves { rng.index(scale.pods) } else { usual.pod };
         requests.push(Request { pod, output: rng.between(usual.output / 2, usual.output), ..usual });
         usual.at += usual.takes + rng.between(pause / 2, pause);
+    }
+    requests
+}
+
+/// Returns a burst of long responses that use up to nine limits, and then three to eight limits in each window.
+fn indebted(rng: &mut Rng, scale: Scale, tenant: usize) -> Vec<Request> {
+    let usual = Request { max_tokens: None, ..ordinary(rng, scale, tenant) };
+    let moves = rng.chance(0.5);
+    let pod = |rng: &mut Rng| if moves { rng.index(scale.pods) } else { usual.pod };
+
+    let mut requests = Vec::new();
+    for number in 0..rng.between(4, 10) {
+        let output = scale.tokens * rng.between(50, 90) / 100;
+        requests.push(Request { at: START + number, pod: pod(rng), output, takes: 300, ..usual });
+    }
+
+    let output = scale.tokens * rng.pick(&[15, 25, 40]) / 100;
+    for at in (START + 500..scale.end).step_by(scale.window as usize / 20) {
+        requests.push(Request { at: at + rng.below(50), pod: pod(rng), output, ..usual });
     }
     requests
 }

@@ -288,6 +288,9 @@ impl World {
 
         self.replicas[replica].leaving = Some(self.at);
         self.note_membership_change();
+        if self.plan.days.is_some() {
+            self.leave_day_pod(replica);
+        }
 
         let has_parked = self.replicas[replica].process.as_ref().is_some_and(|process| !process.queued.is_empty());
         if has_parked || self.has_queued_requests(replica) {

@@ -1,7 +1,8 @@
 //! The clients and the oracle of the scenario `days`.
 //!
 //! Invariant: usage and its bounds come from clients' permits and from the faults. Of the replicas, the oracle knows
-//! only when they join, give up on a peer or confirm a death.
+//! only when they join, give up on a peer or confirm a death, and what a pod that was declared dead holds when it
+//! leaves.
 
 mod bursts;
 mod oracle;
@@ -36,9 +37,9 @@ struct Day {
     refunded: u64,
     /// The largest amount that any pod had configured.
     largest: u64,
-    /// The usage before the last restart of all pods with `first_window: admit`.
+    /// With `first_window: admit`, the usage that was known only to pods which have ended.
     forgotten: u64,
-    /// The most that pods which had been declared dead can have handed over to others when they left.
+    /// The unspent quota with which pods left after they had been declared dead.
     handed_late: u64,
     /// For each release step, the fraction that both sides of a cut may have taken.
     doubled: BTreeMap<u64, f64>,
@@ -51,6 +52,10 @@ struct Pod {
     since: Option<Micros>,
     /// Whether a peer declared it dead while it was cut off.
     is_written_off: bool,
+    /// Whether it has been cut off, ever since it started, from all pods that can know the earlier usage.
+    is_isolated: bool,
+    /// Its unspent quota by day when it began to leave, if it had been declared dead.
+    held: Vec<(u64, u64)>,
     /// The charges that its peers need not know yet.
     unheard: Vec<Charge>,
 }

@@ -7,6 +7,7 @@ use super::{Charge, Day, Pod};
 use crate::Micros;
 use crate::catalogue::EPOCH_MS;
 use crate::fault::Fault;
+use crate::fleet::DEPLOYMENT;
 use crate::fleet::queue::Event;
 use crate::fleet::replica::Flight;
 use crate::fleet::world::World;
@@ -101,7 +102,21 @@ impl World {
     /// Prepares for a process that is about to start. It reads the latest configuration.
     pub(in crate::fleet) fn start_day_pod(&mut self, slot: usize) {
         self.slot_versions.insert(slot, self.versions.len() - 1);
-        self.days.pods.push(Pod::default());
+        let is_isolated = self.live_pods().next().is_some();
+        self.days.pods.push(Pod { is_isolated, ..Pod::default() });
+    }
+
+    pub(in crate::fleet) fn leave_day_pod(&mut self, replica: usize) {
+        let Some(process) = &self.replicas[replica].process else { return };
+        if !self.days.pods[replica].is_written_off {
+            return;
+        }
+
+        let windows = process.limiter.with_ledger(|ledger, _| ledger.open_windows_of(DEPLOYMENT, self.plan.quotas[0]));
+        for (start, reserved, refunded, rights) in windows {
+            let day = start.unix_ms() * 1_000 / self.plan.window();
+            self.days.pods[replica].held.push((day, (rights + refunded).saturating_sub(reserved)));
+        }
     }
 
     pub(in crate::fleet) fn end_day_pod(&mut self, replica: usize) {
@@ -110,17 +125,35 @@ impl World {
             self.days.crashed = Some(self.at);
         } else if self.days.pods[replica].is_written_off {
             // The others may have recounted without this pod, and its transfers then count twice until the next recount.
-            let steps = self.steps_at(self.day_at(self.at), self.at);
-            let largest = self.today().largest;
-            self.today().handed_late = self.released(largest, steps);
+            for (day, unspent) in self.days.pods[replica].held.drain(..) {
+                self.days.days.entry(day).or_default().handed_late += unspent;
+            }
         } else if self.is_connected_for(RECOUNT_TICKS) {
             self.days.pods[replica].unheard.clear();
         }
 
-        let survives = self.live_pods().any(|other| other != replica && self.days.pods[other].joined.is_some());
-        if !survives && self.plan.settings.first_window == FirstWindow::Admit {
-            let today = self.today();
-            today.forgotten = today.reserved - today.refunded;
+        if self.plan.settings.first_window == FirstWindow::Admit {
+            self.forget_unknown_usage(replica);
+        }
+    }
+
+    /// Forgets the day's earlier usage if this pod is the last that can know it. The others then act as a new fleet.
+    fn forget_unknown_usage(&mut self, ending: usize) {
+        let others: Vec<usize> = self.live_pods().filter(|other| *other != ending).collect();
+        let members = others.iter().map(|other| &self.days.pods[*other]).filter(|pod| pod.joined.is_some());
+        // With `keep`, an isolated pod does not recount the day.
+        if members.clone().any(|pod| !pod.is_isolated || self.keeps_shares()) {
+            return;
+        }
+
+        let number = self.day_at(self.at);
+        let own_charges = members.flat_map(|pod| &pod.unheard).filter(|charge| charge.day == number);
+        let known = own_charges.fold(0, |sum, charge| (sum + charge.reserved).saturating_sub(charge.refunded));
+        let today = self.today();
+        today.forgotten = (today.reserved - today.refunded).saturating_sub(known);
+
+        for other in others {
+            self.days.pods[other].is_isolated = false;
         }
     }
 
@@ -217,6 +250,11 @@ impl World {
         let apart_from =
             |pod: &usize| running.iter().filter(|other| is_cut(*pod, **other) && is_cut(**other, *pod)).count();
         let minority = running.iter().map(apart_from).min().unwrap_or(0);
+
+        for to in &running {
+            let is_reached = running.iter().any(|from| !self.days.pods[*from].is_isolated && !is_cut(*from, *to));
+            self.days.pods[*to].is_isolated &= !is_reached;
+        }
 
         if has_cut {
             self.days.cut = Some(self.at);
@@ -349,7 +387,7 @@ impl World {
                 self.oracle.violated(self.at, invariant, || {
                     format!(
                         "{used} used of {released} released, with allowances of {unheard} for unheard usage, {doubled} \
-                         for cuts, {forgotten} for a restart of all pods and {handed_late} for late transfers"
+                         for cuts, {forgotten} for forgotten usage and {handed_late} for late transfers"
                     )
                 });
             }

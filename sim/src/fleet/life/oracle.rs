@@ -108,12 +108,32 @@ impl World {
             }
     }
 
+    /// Returns whether a new pod may lack its share because it still waits for a lost sponsor. Its lease ends
+    /// `patience` after the last reply of any sponsor, and one that was stopping at the loss replies until it exits.
+    fn awaits_lost_sponsor(&self, call: Call) -> bool {
+        if self.plan.preset.is_some() || !call.limit.is_rate() {
+            return false;
+        }
+
+        let linger = self.plan.life.as_ref().map_or(0, |life| life.linger);
+        let last_reply_after = |lost_at: Micros| {
+            let stopping = self.replicas.iter().filter(|pod| pod.leaving.is_some_and(|at| at <= lost_at + linger));
+            stopping.map(|pod| pod.died.unwrap_or(self.at)).filter(|exit| *exit > lost_at).max()
+        };
+
+        let losses = self.replicas.iter().filter(|pod| pod.leaving.is_none()).filter_map(|pod| pod.died);
+        let last_replies = losses.filter(|at| self.has_new_pod(*at)).filter_map(last_reply_after);
+        let mut lease_ends = last_replies.map(|at| self.last_confirmation().min(at + self.patience()));
+        lease_ends.any(|end| call.at < self.next_window(end, call.limit.window(&self.plan)))
+    }
+
     fn is_recovering(&self, call: Call) -> bool {
         // With the preset, a new fleet's buckets are full. The first loss stands for its start.
         let starts_full = self.plan.preset.is_some() && call.limit.is_bucket();
         let mut losses = self.life.losses.iter().skip(usize::from(starts_full));
 
         self.lacks_new_share(call)
+            || self.awaits_lost_sponsor(call)
             || self.sickness_explains(call)
             || losses.any(|loss| (loss.excuses_from..self.recovery(loss, call)).contains(&call.at))
     }

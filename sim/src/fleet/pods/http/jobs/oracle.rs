@@ -6,7 +6,7 @@ use quotum::Unit;
 
 use super::files;
 use super::traffic::{Attempt, Call, NOTICE};
-use crate::jobs::{Allowance, Bottleneck, Caller, Change, Request, Script};
+use crate::jobs::{Allowance, Bottleneck, Caller, Change, Request, STARVATION_INVARIANT, Script};
 use crate::oracle::Violation;
 use crate::overruns::{self, Admission, Overruns};
 use crate::provider_bucket::{self, Arrival, Bucket};
@@ -149,7 +149,7 @@ impl<'a> Oracle<'a> {
                 Allowance::TokensPerWindow(window)
                     if script.overruns == Overruns::Repay && script.reserve != "bound" =>
                 {
-                    if let Err(why) = overruns::check_repaid(&self.admissions(&team, *window), *amount) {
+                    if let Err(why) = overruns::check_repaid(&self.admissions(&team, *window, *amount), |_| *amount) {
                         self.violated(overruns::INVARIANT, at, call, &why);
                     }
                     continue;
@@ -170,13 +170,14 @@ impl<'a> Oracle<'a> {
         }
     }
 
-    fn admissions(&self, attempts: &[(&Call, &Attempt)], length: u64) -> Vec<Admission> {
+    fn admissions(&self, attempts: &[(&Call, &Attempt)], length: u64, rate: u64) -> Vec<Admission> {
         let window = |at| (self.start_unix_ms + at) / length;
         let mut admissions = Vec::from_iter(attempts.iter().map(|(call, attempt)| {
             let reserved = call.sent.max(attempt.at.saturating_sub(TRANSFER));
             let is_reported = attempt.is_served && call.status() == Some(200);
             let usage = if is_reported { self.request(call).usage() } else { 0 };
-            Admission { pod: call.pod, reserved, window: window(attempt.at), ended: call.ended, usage }
+            let is_prompt = window(reserved) == window(attempt.at);
+            Admission { pod: call.pod, reserved, window: window(attempt.at), is_prompt, ended: call.ended, usage, rate }
         }));
         admissions.sort_by_key(|admission| admission.window);
         admissions
@@ -222,8 +223,8 @@ impl<'a> Oracle<'a> {
         let waited = until - call.sent;
         self.reach("jobs: a request waited for its team's refunds", waited > TRANSFER);
         if waited > longest {
-            let why = format!("it waited {waited} ms, and its teammates explain {longest} ms");
-            self.violated("no request blocks or starves a teammate", call.sent + longest, call, &why);
+            let why = format!("it must wait {} us, and its teammates explain {longest} ms", waited * 1_000);
+            self.violated(STARVATION_INVARIANT, call.sent + longest, call, &why);
         }
     }
 

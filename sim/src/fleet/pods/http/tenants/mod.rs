@@ -34,7 +34,7 @@ use crate::fleet::{KEY, Outcome, RunOptions, directory, pods};
 use crate::oracle::Figures;
 use crate::rng::Rng;
 use crate::scenario::Plan;
-use crate::tenants::{Script, Version};
+use crate::tenants::{Script, Setup, Version};
 use crate::trace::Trace;
 
 pub(super) const CONFIG_FILE: &str = "quotum.yaml";
@@ -106,7 +106,7 @@ async fn play(plan: &Plan, script: Arc<Script>, start_unix_ms: u64, options: Run
     let upstreams = Upstreams { script: Arc::clone(&script), time, attempts: Arc::default(), underreports };
     let wire = Wire::default();
     tokio::spawn(carry(wire.clone(), Rng::stream(plan.seed ^ options.entropy.unwrap_or(0), "network")));
-    write(folder.path(), &script.versions[0], canary);
+    write(folder.path(), &script, &script.versions[0], canary);
     let mut pods = Vec::new();
     for number in 0..plan.slots {
         let upstreams = upstreams.clone();
@@ -124,7 +124,7 @@ async fn play(plan: &Plan, script: Arc<Script>, start_unix_ms: u64, options: Run
     for version in &script.versions[1..] {
         let mut order: Vec<(u64, &Running)> = version.loaded.iter().copied().zip(&pods).collect();
         order.sort_by_key(|(at, _)| *at);
-        write(folder.path(), version, canary);
+        write(folder.path(), &script, version, canary);
         for (at, pod) in order.into_iter().skip(usize::from(canary == Some(Canary::ReloadSkipped))) {
             time.until(at).await;
             (pod.reload)();
@@ -144,7 +144,7 @@ async fn play(plan: &Plan, script: Arc<Script>, start_unix_ms: u64, options: Run
 }
 
 /// Writes the files of a configuration version, after applying the planted bug if there is one.
-fn write(folder: &Path, version: &Version, canary: Option<Canary>) {
+fn write(folder: &Path, script: &Script, version: &Version, canary: Option<Canary>) {
     let mut setup = version.setup.clone();
     match canary {
         Some(Canary::TeamsMerged) => setup.tenants.iter_mut().for_each(|tenant| tenant.team = 0),
@@ -154,7 +154,12 @@ fn write(folder: &Path, version: &Version, canary: Option<Canary>) {
         }
         _ => {}
     }
-    let callers = version.invalid.map_or_else(|| files::callers(&setup), str::to_owned);
+    let mut callers = version.invalid.map_or_else(|| files::callers(&setup), str::to_owned);
+    let amount = |setup: &Setup| setup.rules[0].limits[0].amount;
+    if canary == Some(Canary::RaiseForgivesDebt) && amount(&setup) > amount(&script.versions[0].setup) {
+        // A user with another name has no debt.
+        callers = callers.replace("user: u", "user: new-u");
+    }
     let config = files::config(&setup, &folder.join(CALLERS_FILE));
     for (name, text) in [(CALLERS_FILE, callers), (CONFIG_FILE, config)] {
         std::fs::write(folder.join(name), text).expect("the temporary folder is writable");

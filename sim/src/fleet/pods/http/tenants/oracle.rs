@@ -135,6 +135,15 @@ fn check_bound(history: &History<'_>, caller: &Caller, requests: &[usize], index
         let since = if parts.is_some() { (last.at + 1).saturating_sub(window) } else { start };
         let within = || attempts[..=number].iter().filter(|attempt| attempt.at >= since);
 
+        let limit = amounts(history, caller, index, since, last.at).iter().map(|limit| limit.amount).max().unwrap_or(0);
+
+        // What a raise adds is usable beside an earlier overrun, which `check_repayment` then accounts for.
+        let is_deferred = |attempt: &Attempt| {
+            let later = history.setups(None, attempt.at, last.at).map(|setup| caller.limits(setup)[index].amount);
+            let is_raised = Vec::from_iter(later).windows(2).any(|pair| pair[0] < pair[1]);
+            is_raised && history.is_repaid(attempt.request)
+        };
+
         // Without `max_tokens`, a response's length is unknown until it has ended and the other pods have heard of it.
         let output = |attempt: &Attempt| {
             let request = &script.requests[attempt.request];
@@ -142,7 +151,11 @@ fn check_bound(history: &History<'_>, caller: &Caller, requests: &[usize], index
             let is_known = reply.is_served() && reply.ended + GOSSIP_LAG < script.requests[last.request].at;
             // Usage beyond a slice is taken only from the same pod's later slices.
             let is_carried = parts.is_none() || script.versions[0].loaded.len() == 1;
-            if request.max_tokens.is_some() || (is_known && is_carried) { history.chargeable(attempt).1 } else { 0 }
+            if request.max_tokens.is_some() || (is_known && is_carried && !is_deferred(attempt)) {
+                history.chargeable(attempt).1
+            } else {
+                0
+            }
         };
         let counted = |attempt: &&Attempt| {
             if history.setup.overruns == Overruns::Repay && !history.is_strict(attempt.request) {
@@ -151,7 +164,6 @@ fn check_bound(history: &History<'_>, caller: &Caller, requests: &[usize], index
             amount(unit, history.chargeable(attempt).0, output(attempt))
         };
         let used: u64 = within().map(counted).sum();
-        let limit = amounts(history, caller, index, since, last.at).iter().map(|limit| limit.amount).max().unwrap_or(0);
 
         let is_estimated = |attempt: &&&Attempt| {
             unit != Unit::Requests && history.setup.deployments[attempt.deployment].reserve != "bound"
@@ -186,6 +198,15 @@ fn check_repayment(history: &History<'_>, caller: &Caller, requests: &[usize], i
     }
     let (_, length) = limit.slice();
 
+    // Windows are numbered from the one in which the script starts.
+    let first_end = history.window(0, length).1;
+    let number_at = |at| (history.window(at, length).1 - first_end) / length;
+    let slices = |from, to| amounts(history, caller, index, from, to).into_iter().map(|limit| limit.slice().0);
+    let amount_of = |window: u64| {
+        let end = first_end + window * length;
+        slices(end.saturating_sub(length), end).max().unwrap_or(0)
+    };
+
     let mut admissions = Vec::new();
     for attempt in history.attempts.iter().filter(|attempt| requests.contains(&attempt.request)) {
         let id = attempt.request;
@@ -195,21 +216,27 @@ fn check_repayment(history: &History<'_>, caller: &Caller, requests: &[usize], i
         let is_paid = history.is_repaid(id) || (history.is_strict(id) && request.max_tokens.is_some());
         let usage = if is_reported && is_paid { amount(unit, attempt.input, attempt.output) } else { 0 };
 
-        let window = history.window(attempt.at, length).1 / length;
-        admissions.push(Admission { pod: request.pod, reserved: request.at, window, ended: reply.ended, usage });
+        let window = number_at(attempt.at);
+        let is_prompt = number_at(request.at) == window;
+        let rate = slices(request.at, reply.ended).min().unwrap_or(0);
+        let (pod, reserved, ended) = (request.pod, request.at, reply.ended);
+        admissions.push(Admission { pod, reserved, window, is_prompt, ended, usage, rate });
 
-        let versions = amounts(history, caller, index, 0, attempt.at);
-        // A pod repays at the rate of the limit under which the debt arose, and admits requests with what a raise adds.
-        if versions.windows(2).any(|pair| pair[0].amount < pair[1].amount) {
-            return;
-        }
-
-        let most = versions.iter().map(|limit| limit.slice().0).max().unwrap_or(0);
         let used: u64 =
             admissions.iter().filter(|admission| admission.window == window).map(|admission| admission.usage).sum();
+        let most = amount_of(window);
         verdict.reach_if(used > most, "overrun to repay");
+        verdict.reach_if(used > 3 * most, "a debt of over two windows");
 
-        if let Err(why) = overruns::check_repaid(&admissions, most) {
+        let is_unpaid = |earlier: &Admission| {
+            let beside =
+                admissions.iter().filter(|it| it.pod == pod && it.window == earlier.window && it.ended < reserved);
+            beside.map(|it| it.usage).sum::<u64>() > earlier.rate * (window - earlier.window + 1)
+        };
+        let is_raised = |earlier: &&Admission| earlier.rate < most;
+        verdict.reach_if(admissions.iter().filter(is_raised).any(is_unpaid), "served in debt after a raise");
+
+        if let Err(why) = overruns::check_repaid(&admissions, amount_of) {
             let text = format!("{unit} of {caller}: {why}: {}", history.describe(id));
             return verdict.violated(attempt.at, overruns::INVARIANT, text);
         }
