@@ -1,8 +1,9 @@
-"""Three `quotum serve` processes on loopback, which keep their addresses and state directories when they are replaced."""
+"""Three `quotum serve` processes on loopback, which keep their addresses when they are replaced."""
 
 import contextlib
 import http.client
 import json
+import shutil
 import socket
 import subprocess
 import time
@@ -44,13 +45,18 @@ def free_address(host: str, kind: socket.SocketKind) -> str:
 
 
 class Fleet:
-    def __init__(self, folder: Path, deployments: list[dict[str, object]], callers: dict[str, object]) -> None:
+    def __init__(
+        self, folder: Path, deployments: list[dict[str, object]], callers: dict[str, object], has_preset: bool
+    ) -> None:
         self.folder = folder
+        # Whether the pods that start from now on have `preset: whole_limit`.
+        self.has_preset = has_preset
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
         # Each listener has its own loopback address, so that no other test takes its port while its pod restarts.
-        self.proxies = [free_address(f"127.58.1.{pod + 1}", socket.SOCK_STREAM) for pod in PODS]
-        self.admins = [free_address(f"127.58.2.{pod + 1}", socket.SOCK_STREAM) for pod in PODS]
-        seeds = [free_address(f"127.58.3.{pod + 1}", socket.SOCK_DGRAM) for pod in PODS]
+        network = "127.59" if has_preset else "127.58"
+        self.proxies = [free_address(f"{network}.1.{pod + 1}", socket.SOCK_STREAM) for pod in PODS]
+        self.admins = [free_address(f"{network}.2.{pod + 1}", socket.SOCK_STREAM) for pod in PODS]
+        seeds = [free_address(f"{network}.3.{pod + 1}", socket.SOCK_DGRAM) for pod in PODS]
         (folder / "callers.yaml").write_text(json.dumps(callers))
         for pod in PODS:
             config = {
@@ -62,16 +68,23 @@ class Fleet:
             }
             (folder / f"{pod}.yaml").write_text(json.dumps(config))
 
-    def replace(self, pods: list[int], binary: str) -> None:
-        """Stops these pods in order, starts them with this binary, and waits until they are ready."""
+    def stop(self, pods: list[int]) -> None:
+        """Stops these pods in order."""
         for pod in filter(self.processes.__contains__, pods):
             self.processes[pod].terminate()
             code = self.processes[pod].wait(TIMEOUT_SECONDS)
             assert code == 0, f"pod {pod} exited with {code}"
+
+    def clear_state(self, pod: int) -> None:
+        shutil.rmtree(self.folder / f"state-{pod}")
+
+    def start(self, pods: list[int], binary: str) -> None:
+        """Starts these pods with this binary, and waits until they are ready."""
+        environment = {"QUOTUM_PRESET": "whole_limit"} if self.has_preset else {}
         for pod in pods:
             with open(self.folder / f"{pod}.log", "a") as log:
                 command = [binary, "serve", "--config", str(self.folder / f"{pod}.yaml")]
-                self.processes[pod] = subprocess.Popen(command, env={}, stdout=log, stderr=log)
+                self.processes[pod] = subprocess.Popen(command, env=environment, stdout=log, stderr=log)
         until("the pods are ready", lambda: all(map(self.is_ready, pods)))
 
     def is_ready(self, pod: int) -> bool:

@@ -1,14 +1,18 @@
 #!/usr/bin/env python3
 """An upgrade and a rollback of three real pods under load, for every kind of limit, judged by the upstream's count.
 
-Usage: tests/rollout/run.py RELEASED_QUOTUM CURRENT_QUOTUM
+Usage: tests/rollout/run.py RELEASED_QUOTUM CURRENT_QUOTUM [whole_limit]
 
 The pods are replaced one at a time, and then all at once, so that only their state directories carry the usage. No limit may
-ever be exceeded, and every limit must be usable after each step.
+ever be exceeded, and every limit must be usable after each step. The only exception is that of docs/failures.md: with the
+preset, callers can spend the current minute again after all pods have restarted.
+
+With `whole_limit`, all pods have that preset. Otherwise only a last step adds it.
 """
 
 import hashlib
 import itertools
+import math
 import sys
 import tempfile
 import threading
@@ -33,7 +37,9 @@ from upstream import (
     most_in_flight,
 )
 
-STEPS = 9
+STEPS = 10
+# The pods take over quota within this time (docs/guarantees.md), so a wrong takeover has shown by then.
+TAKEOVER_SECONDS = 10
 
 
 @dataclass
@@ -108,18 +114,20 @@ def accounts(limit: Limit, steps: int) -> list[str]:
 
 
 class Rollout:
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, has_preset: bool) -> None:
         self.upstream, self.steps, self.stopped = Upstream(), 0, threading.Event()
         # The (account, pod) pairs with a rejection since the latest step, and all statuses that pods have returned.
         self.rejected: set[tuple[str, int]] = set()
         self.statuses: set[int | None] = set()
+        # The times from which callers can spend their minute again.
+        self.new_minutes: list[float] = []
         common = {"upstream": self.upstream.base, "price": PRICE, "wait": "200ms"}
         deployments = [{"model": limit.name, **common, **limit.settings} for limit in OF_DEPLOYMENTS + IDLE_BUCKETS]
         rules = [{"each": "user", "only": accounts(limit, STEPS), **limit.settings} for limit in OF_CALLERS]
         key = {"sha256": hashlib.sha256(GATEWAY_KEY.encode()).hexdigest(), "gateway": {"user": "x-user"}}
         deployments.append({"model": "open", "unlimited": True, **common})
         deployments.append({"model": LATE, "limits": [BUCKET], **common})
-        self.fleet = Fleet(folder, deployments, {"callers": rules, "keys": [key]})
+        self.fleet = Fleet(folder, deployments, {"callers": rules, "keys": [key]}, has_preset)
 
     def client(self, limit: Limit, pod: int) -> None:
         """Keeps sending to one pod. Every second request is for the limit's newest account."""
@@ -144,8 +152,14 @@ class Rollout:
                     break
         return bool(self.upstream.of(bucket.name, since))
 
-    def step(self, title: str, pods: list[int], binary: str) -> None:
-        self.fleet.replace(pods, binary)
+    def step(self, title: str, pods: list[int], binary: str, min_seconds: float = 0, has_state: bool = True) -> None:
+        self.fleet.stop(pods)
+        for pod in [] if has_state else pods:
+            self.fleet.clear_state(pod)
+        if self.fleet.has_preset and len(pods) == len(PODS):
+            self.new_minutes.append(time.time())
+        self.fleet.start(pods, binary)
+
         since, self.rejected = time.time(), set()
         self.steps += 1
         with ThreadPoolExecutor(STEPS) as pool:
@@ -154,11 +168,13 @@ class Rollout:
             for pod in limit.pods:
                 threading.Thread(target=self.client, args=(limit, pod), daemon=True).start()
         for limit in OF_DEPLOYMENTS + OF_CALLERS:
-            # After all pods have restarted, callers lose the rest of their minute (docs/failures.md).
+            # After all pods have restarted, callers can lose the rest of their minute (docs/failures.md).
             if limit.name != "minute" or len(pods) == 1:
                 until(f"{limit.name} is fully used after: {title}", partial(self.is_used, limit, since))
             if "limits" in limit.settings:
                 until(f"every pod rejects {limit.name} after: {title}", partial(self.is_rejected, limit))
+
+        time.sleep(max(0, since + min_seconds - time.time()))
         self.check_limits()
         print(f"{title}: every limit holds and is usable", flush=True)
 
@@ -170,10 +186,16 @@ class Rollout:
     def is_rejected(self, limit: Limit) -> bool:
         return all(pair in self.rejected for pair in itertools.product(accounts(limit, self.steps), limit.pods))
 
+    def measure(self, limit: Limit, account: str) -> float:
+        arrivals = self.upstream.of(account)
+        restarts = self.new_minutes if limit.name == "minute" else []
+        periods = itertools.pairwise([0, *restarts, math.inf])
+        return max(limit.measure([each for each in arrivals if start <= each.arrived < end]) for start, end in periods)
+
     def check_limits(self) -> None:
         for limit in OF_DEPLOYMENTS + IDLE_BUCKETS + OF_CALLERS:
             for account in accounts(limit, self.steps):
-                measured = limit.measure(self.upstream.of(account))
+                measured = self.measure(limit, account)
                 assert measured <= limit.allowed, (
                     f"the upstream counts {measured} for {account}, but the limit is {limit.allowed}"
                 )
@@ -190,30 +212,43 @@ class Rollout:
 
     def run(self, released: str, current: str) -> None:
         self.step("three released pods start", list(PODS), released)
-        for verb, binary in [("upgraded", current), ("rolled back", released)]:
-            for pod in PODS:
-                self.step(f"pod {pod} is {verb}", [pod], binary)
-                if (verb, pod) == ("upgraded", 0):
-                    self.check_late_overrun()
-        self.step("all pods are upgraded at once", list(PODS), current)
+        has_preset = self.fleet.has_preset
+        takeover_seconds = TAKEOVER_SECONDS if has_preset else 0
+        if has_preset:
+            # No running pod has then seen the day's usage.
+            self.step("all released pods restart", list(PODS), released)
+
+        # A pod without state, as in a Deployment, has no record of its own that the day was used.
+        self.step("pod 0 is upgraded without its state", [0], current, has_state=False)
+        self.check_late_overrun()
+        self.step("pod 1 is upgraded", [1], current)
+        self.step("pod 2 is upgraded", [2], current, takeover_seconds)
+        for pod in PODS:
+            self.step(f"pod {pod} is rolled back without its state", [pod], released, has_state=False)
+
+        self.step("all pods are upgraded at once", list(PODS), current, takeover_seconds)
         self.step("all pods are rolled back at once", list(PODS), released)
+        if not has_preset:
+            self.fleet.has_preset = True
+            self.step("all pods are upgraded and get the preset", list(PODS), current, TAKEOVER_SECONDS)
+
         for bucket in IDLE_BUCKETS:
             until(f"{bucket.name} is refilled", partial(self.empty, bucket))
         self.check_limits()
         for limit in OF_DEPLOYMENTS + IDLE_BUCKETS + OF_CALLERS:
-            served = [self.upstream.of(account) for account in accounts(limit, self.steps)]
-            total, most = sum(map(len, served)), max(map(limit.measure, served))
+            total = sum(len(self.upstream.of(account)) for account in accounts(limit, self.steps))
+            most = max(self.measure(limit, account) for account in accounts(limit, self.steps))
             print(f"{limit.name:18}{total:5} requests, at most {most:.2g} of {limit.allowed}")
-            assert any(served), f"no request of {limit.name} was served"
+            assert total > 0, f"no request of {limit.name} was served"
 
 
 def main(arguments: list[str]) -> None:
-    if len(arguments) != 2:
+    if len(arguments) < 2 or arguments[2:] not in ([], ["whole_limit"]):
         sys.exit(__doc__)
     with tempfile.TemporaryDirectory() as folder:
-        rollout = Rollout(Path(folder))
+        rollout = Rollout(Path(folder), has_preset="whole_limit" in arguments[2:])
         try:
-            rollout.run(*arguments)
+            rollout.run(*arguments[:2])
         except AssertionError as error:
             sys.exit(f"{rollout.fleet.logs()}\nFAILED: {error}")
         finally:

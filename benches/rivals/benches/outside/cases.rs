@@ -4,6 +4,7 @@
 
 use std::future::Future;
 use std::pin::Pin;
+use std::time::Duration;
 
 use quotum_bench::{Failure, Signal};
 
@@ -24,21 +25,42 @@ pub(crate) struct Case {
 
 pub(crate) type CaseFuture<'a> = Pin<Box<dyn Future<Output = Result<(), Failure>> + 'a>>;
 
-/// The expected result of a case.
+/// The expected result of a case. Each excess is the one that docs/failures.md allows with `preset: whole_limit`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Expects {
     /// No window exceeds the limit, no request fails, and every window uses 98% of the limit.
     Graceful,
     /// No window exceeds the limit.
     WithinLimit,
+    /// A window exceeds the limit by at most the usage of one gossip interval, which a crashed pod had not reported.
+    UnreportedUsage,
+    /// A window exceeds the limit by at most one pod's share. No pod is skipped in the window in which its fault
+    /// begins, and it holds only its share of the later ones.
+    OneShare,
+    /// Like `OneShare`, but the pod keeps serving, so the takeover must make some window exceed the limit.
+    ShareSpentTwice,
     /// The limit is exceeded. This control case shows that the check can detect it.
     Over,
 }
 
-const LISTED: Kind =
-    Kind { pods: 3, slots: 3, seeds: Seeds::List, first_window_waits: false, loss: 0, mixed: false, parallel: None };
+/// The time within which the others take over a silent pod's share (docs/guarantees.md).
+const TAKEOVER: Duration = Duration::from_secs(10);
 
-pub(crate) const CASES: [Case; 13] = [
+pub(crate) const LISTED: Kind = Kind {
+    pods: 3,
+    slots: 3,
+    seeds: Seeds::List,
+    has_preset: true,
+    first_window_waits: false,
+    loss: 0,
+    mixed: false,
+    parallel: None,
+};
+
+/// The fleet of the cases in which the preset would allow too much for a useful check, or does not apply.
+const WITHOUT_PRESET: Kind = Kind { has_preset: false, ..LISTED };
+
+pub(crate) const CASES: [Case; 14] = [
     Case {
         name: "strangers",
         kind: Kind { seeds: Seeds::Nowhere, ..LISTED },
@@ -56,8 +78,16 @@ pub(crate) const CASES: [Case; 13] = [
         description: "partition into two pairs for two windows, then healed for one",
     },
     Case {
-        name: "one-way",
+        name: "cut-off",
         kind: LISTED,
+        expects: Expects::ShareSpentTwice,
+        quick: true,
+        run: |fleet| Box::pin(cut_off(fleet)),
+        description: "one of three pods is cut off for 10 s and one more window, and keeps serving",
+    },
+    Case {
+        name: "one-way",
+        kind: WITHOUT_PRESET,
         expects: Expects::WithinLimit,
         quick: true,
         run: |fleet| Box::pin(one_way(fleet)),
@@ -74,7 +104,7 @@ pub(crate) const CASES: [Case; 13] = [
     Case {
         name: "paused",
         kind: LISTED,
-        expects: Expects::WithinLimit,
+        expects: Expects::OneShare,
         quick: true,
         run: |fleet| Box::pin(paused(fleet)),
         description: "SIGSTOP under load for 1.5 windows; requests are waiting when the pod resumes",
@@ -82,7 +112,7 @@ pub(crate) const CASES: [Case; 13] = [
     Case {
         name: "killed",
         kind: LISTED,
-        expects: Expects::WithinLimit,
+        expects: Expects::UnreportedUsage,
         quick: true,
         run: |fleet| Box::pin(killed(fleet)),
         description: "kill -9 during a stream; a new process takes the slot immediately",
@@ -113,7 +143,7 @@ pub(crate) const CASES: [Case; 13] = [
     },
     Case {
         name: "restarted",
-        kind: Kind { first_window_waits: true, ..LISTED },
+        kind: Kind { first_window_waits: true, ..WITHOUT_PRESET },
         expects: Expects::WithinLimit,
         quick: true,
         run: |fleet| Box::pin(restarted(fleet, true)),
@@ -121,7 +151,7 @@ pub(crate) const CASES: [Case; 13] = [
     },
     Case {
         name: "redeployed",
-        kind: Kind { first_window_waits: true, ..LISTED },
+        kind: Kind { first_window_waits: true, ..WITHOUT_PRESET },
         expects: Expects::WithinLimit,
         quick: false,
         run: |fleet| Box::pin(restarted(fleet, false)),
@@ -129,7 +159,7 @@ pub(crate) const CASES: [Case; 13] = [
     },
     Case {
         name: "releases",
-        kind: Kind { mixed: true, ..LISTED },
+        kind: Kind { mixed: true, ..WITHOUT_PRESET },
         expects: Expects::Graceful,
         quick: false,
         run: |fleet| Box::pin(releases(fleet)),
@@ -137,7 +167,7 @@ pub(crate) const CASES: [Case; 13] = [
     },
     Case {
         name: "told-twice",
-        kind: Kind { pods: 2, slots: 2, ..LISTED },
+        kind: Kind { pods: 2, slots: 2, ..WITHOUT_PRESET },
         expects: Expects::WithinLimit,
         quick: true,
         run: |fleet| Box::pin(told_twice(fleet)),
@@ -160,6 +190,18 @@ async fn halves(fleet: &mut Fleet) -> Result<(), Failure> {
     fleet.wires.heal()?;
     fleet.sleep_windows(1.0).await;
     Ok(())
+}
+
+async fn cut_off(fleet: &mut Fleet) -> Result<(), Failure> {
+    fleet.sleep_windows(0.2).await;
+    // The other two pods are offered more than the whole limit, so an excess of theirs would show too.
+    for other in [0, 1] {
+        fleet.wires.cut(2, other)?;
+        fleet.wires.cut(other, 2)?;
+    }
+    tokio::time::sleep(TAKEOVER).await;
+    fleet.sleep_windows(1.0).await;
+    fleet.wires.heal()
 }
 
 async fn one_way(fleet: &mut Fleet) -> Result<(), Failure> {
@@ -192,6 +234,8 @@ async fn killed(fleet: &mut Fleet) -> Result<(), Failure> {
     fleet.sleep_windows(0.15).await;
     // Kill the busiest pod during a long stream.
     let stream = fleet.pods[0].begin(60_000).await?;
+    // The stream may have begun with a whole queue, at the start of a window. Let the pod report that usage.
+    fleet.sleep_windows(0.1).await;
     fleet.pods[0].signal(Signal::KILL)?;
     let dead = fleet.pods.remove(0);
     let slot = dead.slot;

@@ -30,7 +30,7 @@ const MIN_OUTPUT: u64 = 20;
 const MEAN: f64 = (PROMPT + 50) as f64;
 
 /// The offered load, as a multiple of the limit.
-const OVERLOAD: f64 = 2.0;
+pub(crate) const OVERLOAD: f64 = 2.0;
 
 /// The stub's time to first byte, and the time it takes to send the body.
 const FIRST_BYTE_MS: &str = "20";
@@ -65,6 +65,8 @@ pub(crate) struct Kind {
     pub(crate) slots: usize,
     /// How the pods discover one another.
     pub(crate) seeds: Seeds,
+    /// Whether the pods have `preset: whole_limit`.
+    pub(crate) has_preset: bool,
     /// Whether `gossip.first_window` is `wait`, so that a fleet that restarts all at once cannot spend the current
     /// window again.
     pub(crate) first_window_waits: bool,
@@ -244,8 +246,9 @@ impl Fleet {
             Some(Parallel { limit, wait }) => format!("max_parallel_requests: {limit}\n    wait: {}s", wait.as_secs()),
             None => format!("limits: [{{ unit: tokens, amount: {LIMIT}, window: {}ms }}]", self.window_ms()),
         };
+        let preset = if self.kind.has_preset { "preset: whole_limit\n" } else { "" };
         Ok(format!(
-            "node: {{ name: {}-{slot} }}\n{}proxy: {{ listen: '{ip}:0', open: true, linger: 1s }}\n\
+            "{preset}node: {{ name: {}-{slot} }}\n{}proxy: {{ listen: '{ip}:0', open: true, linger: 1s }}\n\
              admin: {{ listen: '{ip}:0' }}\ndeployments:\n  - id: m\n    model: m\n    upstream: http://{}/v1\n    \
              reserve: bound\n    edge: {EDGE_MS}ms\n    {limit}\n",
             self.name,

@@ -7,7 +7,7 @@
 //! offers twice the limit while pods are partitioned, paused, killed or replaced. The stub counts each request by its
 //! arrival time, and its count must show that:
 //!
-//! - No window exceeds the limit in any case.
+//! - No window exceeds the limit, beyond what docs/failures.md allows. Most cases run `preset: whole_limit`.
 //! - In graceful cases, no request fails and every window under load uses 98% of the limit.
 //!
 //! The cases named `slots-*` run alongside the others and check `max_parallel_requests` instead (see `slots.rs`).
@@ -18,7 +18,7 @@
 //!
 //! A stalled machine does not fail the test. If a readiness probe takes over 250 ms, utilization is reported but not
 //! checked. Over 1 s, the same goes for failed requests. Requests that take longer than `edge` to reach the upstream
-//! are shown as late, and may count in the window in which they were sent.
+//! are shown as late. After a stall, they may count in the window in which they were sent.
 //!
 //! Exits with 1 if a check fails or a case cannot run, and with 2 if no case can run.
 
@@ -35,7 +35,7 @@ use std::time::Duration;
 use quotum_bench::{Failure, Folder, quotum};
 
 use cases::{CASES, Case, Expects};
-use fleet::{EDGE_MS, Environment, Fleet, LIMIT, LINGER_MS, Outcomes, STALLED_MS, Seeds};
+use fleet::{EDGE_MS, Environment, Fleet, LIMIT, LINGER_MS, OVERLOAD, Outcomes, STALLED_MS, Seeds};
 use net::HostNetwork;
 
 /// The window length in a full run and with `--quick`.
@@ -43,10 +43,13 @@ const WINDOW: Duration = Duration::from_secs(8);
 const QUICK: Duration = Duration::from_secs(5);
 
 /// The number of fleets that run concurrently. Two cores handle this many easily.
-const AT_A_TIME: usize = 5;
+const AT_A_TIME: usize = 6;
 
 /// The fraction of the limit that each window must use in cases where pods only stop gracefully.
 const MIN_UTILIZATION: f64 = 0.98;
+
+/// The default `gossip.interval`.
+const GOSSIP_MS: u64 = 100;
 
 /// The command-line options.
 struct Options {
@@ -190,19 +193,33 @@ async fn attempt(site: Arc<Environment>, number: u8, case: &'static Case) -> Res
     let of_limit = |start: &u64| counts.get(start).map_or(0.0, |count| count.tokens as f64 / LIMIT as f64);
     let used: Vec<f64> = measured.iter().map(of_limit).collect();
     let least = used.iter().copied().fold(f64::INFINITY, f64::min);
-    let over = counts.values().map(|count| count.over(LIMIT)).max().unwrap_or(0);
     let late: u64 = counts.values().map(|count| count.late).sum();
     let slowest = fleet.slowest_ms();
     let stalled = slowest > STALLED_MS;
+    let over = counts.values().map(|count| count.over(LIMIT, stalled)).max().unwrap_or(0);
+
+    let load_of = |ms| OVERLOAD as u64 * LIMIT * ms / fleet.window_ms();
+    let share = LIMIT.div_ceil(case.kind.pods as u64);
+    let allowed = match case.expects {
+        // A slow machine prolongs the interval.
+        Expects::UnreportedUsage => load_of(GOSSIP_MS + slowest),
+        // The paused pod may have charged some requests that it had not yet sent.
+        Expects::OneShare => share + load_of(EDGE_MS),
+        Expects::ShareSpentTwice => share,
+        Expects::Graceful | Expects::WithinLimit | Expects::Over => 0,
+    };
+    let is_exceeded = used.iter().any(|used| *used > 1.0);
 
     let mut wrong = Vec::new();
     match case.expects {
         // The control case, with unconnected pods, must exceed the limit. It uses the raw count, without excusing
         // requests that reached the upstream late.
-        Expects::Over if !stalled && !used.iter().any(|used| *used > 1.0) => {
+        Expects::Over if !stalled && !is_exceeded => {
             wrong.push("the control case did not exceed the limit, so the check cannot be trusted".into())
         }
-        Expects::Graceful | Expects::WithinLimit if over > 0 => wrong.push(format!("{over} tokens over the limit")),
+        Expects::Over => {}
+        Expects::ShareSpentTwice if !stalled && !is_exceeded => wrong.push("the share was not taken over".into()),
+        _ if over > allowed => wrong.push(format!("{over} tokens over the limit, where {allowed} are allowed")),
         _ => {}
     }
     if case.expects == Expects::Graceful {
@@ -224,7 +241,7 @@ async fn attempt(site: Arc<Environment>, number: u8, case: &'static Case) -> Res
     let verdict = match (wrong.is_empty(), case.expects, least < MIN_UTILIZATION) {
         (false, ..) => "FAILED",
         (true, Expects::Graceful, true) => "not checked: the machine stalled",
-        (true, Expects::Over, _) if over == 0 => "not checked: the machine stalled",
+        (true, Expects::Over | Expects::ShareSpentTwice, _) if over == 0 => "not checked: the machine stalled",
         (true, Expects::Over, _) => "over the limit, as expected",
         (true, ..) => "passed",
     };

@@ -13,15 +13,15 @@ use serde_json::Value;
 pub(crate) struct Count {
     pub(crate) tokens: u64,
     /// Tokens of requests that were sent in an earlier window and took longer to arrive than pods allow for (the `edge`
-    /// setting), because the machine or the pod was paused. The pod may have charged them to the window in which they
-    /// were sent.
+    /// setting), because they were queued or the machine stalled. After a stall, the pod may have charged them to the
+    /// window in which they were sent.
     pub(crate) late: u64,
 }
 
 impl Count {
-    /// Returns the tokens over the limit, not counting requests that were delayed from an earlier window.
-    pub(crate) fn over(self, limit: u64) -> u64 {
-        self.tokens.saturating_sub(limit).saturating_sub(self.late)
+    /// Returns the tokens over the limit. Only a stall excuses late requests, because under overload most have queued.
+    pub(crate) fn over(self, limit: u64, has_stalled: bool) -> u64 {
+        self.tokens.saturating_sub(limit).saturating_sub(if has_stalled { self.late } else { 0 })
     }
 }
 

@@ -10,6 +10,7 @@ use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+use super::cases::LISTED;
 use super::fleet::{Environment, Fleet, Kind, Outcomes, Parallel, Seeds, mix, unix_ms, until};
 
 pub(crate) const LIMIT: u32 = 4;
@@ -38,7 +39,7 @@ pub(crate) async fn run(
     let longest = Duration::from_secs(if quick { 4 } else { 40 });
     let seeds = if name == "slots-strangers" { Seeds::Nowhere } else { Seeds::List };
     let parallel = Some(Parallel { limit: LIMIT, wait: longest });
-    let kind = Kind { pods: 3, slots: 3, seeds, first_window_waits: false, loss: 0, mixed: false, parallel };
+    let kind = Kind { seeds, parallel, ..LISTED };
     let mut fleet = Fleet::start(site, number, name, kind).await?;
     let (outcomes, mut clients) = (Arc::new(Mutex::new(Outcomes::default())), JoinSet::new());
     // Streams last from 1 to 40 s, or from 0.1 to 4 s.
