@@ -14,6 +14,8 @@ pub(crate) struct Fleet {
     pub(crate) has_sites: bool,
     /// The length of the static list of addresses, or 0 with DNS.
     pub(crate) listed: usize,
+    /// For how long DNS lists a stopped pod, if new pods wait for every address that they have seen.
+    pub(crate) listed_for: Time,
     /// The largest difference between two clocks.
     pub(crate) skew: Time,
     /// For how long an event may cause rejections. It is 10 s at the default gossip interval.

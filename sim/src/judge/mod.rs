@@ -190,10 +190,12 @@ impl Fleet {
             return None;
         }
 
-        // An address stays a member if it is in a static list, or if its last pod was lost.
+        // An address stays a member if it is in a static list, if its last pod was lost, or if a new fleet has seen it.
+        let fleet_start = self.running(now).map(|pod| self.pods[pod].runs.start).min().unwrap_or(0);
+        let was_seen = |pod: &Pod| (pod.runs.end..pod.runs.end + self.listed_for).contains(&fleet_start);
         let missing_since = |address| match self.pods.iter().rfind(|it| it.address == address && it.runs.start <= now) {
             Some(pod) if now < pod.runs.end => None,
-            Some(pod) => (self.is_lost(pod) || address < self.listed).then_some(pod.runs.end),
+            Some(pod) => (self.is_lost(pod) || address < self.listed || was_seen(pod)).then_some(pod.runs.end),
             None => (address < self.listed).then_some(0),
         };
         let missing = Vec::from_iter((0..self.pods.len()).filter_map(missing_since));

@@ -204,7 +204,9 @@ impl World {
         let Some(pod) = self.serving_pods().into_iter().find(|pod| !self.is_pod_ready(*pod)) else { return true };
 
         let allowed = self.patience() + takeover_time(self.gossip_interval());
-        if self.at > self.replicas[pod].born.max(self.life.record.end_of_last_cut()) + allowed {
+        // Where faults overlap, a running pod can be unready for a moment after another has started.
+        let since = if self.plan.outages().is_some() { self.last_event() } else { self.replicas[pod].born };
+        if self.at > since + allowed {
             self.oracle.violated(self.at, "a new pod becomes ready", || format!("replica {pod} is not ready"));
         }
         false

@@ -48,10 +48,6 @@ impl Record {
         }
     }
 
-    pub(super) fn end_of_last_cut(&self) -> Micros {
-        self.cuts.last().map_or(0, |cut| cut.lasts.end)
-    }
-
     pub(super) fn usage_of(&self, limit: Limit) -> u64 {
         self.requests.get(&(limit, 0)).into_iter().flatten().filter_map(|request| request.used).sum()
     }
@@ -65,13 +61,16 @@ impl World {
 
     /// Returns the time from which no event explains a rejection.
     pub(super) fn calm_from(&self) -> Micros {
+        self.last_event() + outage_time(self.gossip_interval()) + self.clock_skew()
+    }
+
+    pub(super) fn last_event(&self) -> Micros {
         let record = &self.life.record;
         let starts_and_ends = self.replicas.iter().map(|replica| replica.died.unwrap_or(replica.born));
         let cuts = record.cuts.iter().flat_map(|cut| [cut.lasts.start, cut.lasts.end]);
         let events = starts_and_ends.chain(cuts).chain(record.actions.iter().copied());
 
-        let last_event = events.filter(|at| *at <= self.at).max().unwrap_or(0);
-        last_event + outage_time(self.gossip_interval()) + self.clock_skew()
+        events.filter(|at| *at <= self.at).max().unwrap_or(0)
     }
 
     pub(super) fn record_cut(&mut self, slot: usize, until: Micros) {
@@ -137,6 +136,12 @@ impl World {
         if fleet.whole_limit_from.is_none() && self.reached.contains("quota was taken over") {
             self.oracle.violated(self.at, "never_exceed takes nothing over", || "a pod has reported a takeover".into());
         }
+
+        // Clients use only ready pods, so an unready one would hide its rejections.
+        let unready = self.serving_pods().into_iter().find(|pod| !self.is_pod_ready(*pod));
+        if let Some(pod) = unready.filter(|_| fleet.whole_limit_from.is_some()) {
+            self.oracle.violated(self.at, "every pod is ready in the end", || format!("replica {pod} is not"));
+        }
     }
 
     fn judged_fleet(&self) -> Fleet {
@@ -157,6 +162,7 @@ impl World {
             has_state: self.plan.persists_state,
             has_sites: self.plan.losses.sites.is_some(),
             listed: if self.plan.uses_headless_service() { 0 } else { self.plan.slots },
+            listed_for: if self.plan.preset == Some(Preset::NeverExceed) { self.plan.delisted_after } else { 0 },
             skew: self.clock_skew(),
             recovery: outage_time(self.gossip_interval()),
             pods: pods.collect(),

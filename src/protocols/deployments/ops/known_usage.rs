@@ -123,11 +123,15 @@ impl Deployments {
     }
 
     /// Returns whether an older peer has yet to show if it keeps a record of this quota's usage.
-    pub(super) fn awaits_summary(&self, pods: &CountedPods, key: KeyNo) -> bool {
+    pub(super) fn awaits_summary(&self, pods: &CountedPods, key: KeyNo, now: Timestamp) -> bool {
         let older = pods.peers.iter().filter(|peer| peer.is_older && peer.is_reachable).map(|peer| peer.id);
         // A peer that has just ended is awaited until the end of this tick, when its windows are marked.
         let mut awaited = older.chain(self.recount.ticks_without_summary.keys().copied());
-        is_long(self.limits.keys[key].key.quota) && awaited.any(|peer| self.takes_over(peer).is_none())
+        let state = &self.limits.keys[key];
+        // A peer's rows have all usage of the short windows that began after its start.
+        let may_lack_usage =
+            |peer: ReplicaId| is_long(state.key.quota) || state.slices.oldest_start(now) <= peer.started();
+        awaited.any(|peer| may_lack_usage(peer) && self.takes_over(peer).is_none())
     }
 
     /// Returns whether a peer's release and settings allow takeovers, if that is known.
@@ -139,8 +143,8 @@ impl Deployments {
         announced.or(is_overdue.then_some(false))
     }
 
-    /// Marks the long windows that began before this replica started, if an older peer may lack a record of their
-    /// usage. Call it once in each tick.
+    /// Marks the windows of whose usage an older peer may lack a record: the long ones that began before this replica
+    /// started, and the short ones that began before the oldest peer did. Call it once in each tick.
     pub(super) fn watch_older_peers(&mut self, fleet: &Fleet, now: Timestamp) {
         if !fleet.roster.allows_takeover() {
             return;
@@ -153,6 +157,7 @@ impl Deployments {
         // A peer can end before its summary is overdue. It then counts as one that sends none.
         let recount = &mut self.recount;
         recount.ticks_without_summary.retain(|id, _| !recount.peers.contains_key(id));
+        let oldest = older.iter().chain(recount.ticks_without_summary.keys()).min().copied().unwrap_or(me);
         let mut ended = recount.ticks_without_summary.iter().filter(|(id, _)| !older.contains(id));
         let has_ended_without_summary = ended.any(|(_, ticks)| *ticks >= SUMMARY_EXPECTED_TICKS);
         recount.ticks_without_summary.retain(|id, _| older.contains(id));
@@ -165,16 +170,21 @@ impl Deployments {
 
         if has_ended_without_summary || older.iter().any(|id| self.takes_over(*id) == Some(false)) {
             self.mark_long_windows(me.started(), now);
+            for key in self.tracked_keys(now) {
+                self.mark_unrecorded(key, oldest.started(), now);
+            }
         }
+    }
+
+    /// Returns the quotas in force, and those that only peers have configured.
+    fn tracked_keys(&self, now: Timestamp) -> BTreeSet<KeyNo> {
+        let in_force = self.limits.numbers().flat_map(|limit| self.limits.in_force(limit, now));
+        in_force.chain(self.limits.active.iter().copied()).collect()
     }
 
     /// Marks the usage of all long windows and slices that began at or before `until` as unrecorded.
     fn mark_long_windows(&mut self, until: Timestamp, now: Timestamp) {
-        let in_force = self.limits.numbers().flat_map(|limit| self.limits.in_force(limit, now));
-        // The active quotas include those that only peers have configured.
-        let keys = BTreeSet::from_iter(in_force.chain(self.limits.active.iter().copied()));
-
-        for key in keys {
+        for key in self.tracked_keys(now) {
             if is_long(self.limits.keys[key].key.quota) {
                 self.mark_unrecorded(key, until, now);
             }

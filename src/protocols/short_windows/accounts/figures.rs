@@ -209,6 +209,10 @@ impl Accounts {
         // A report includes the usage inherited from replicas that handed the caller to this one, as they have left.
         let usage = match kind {
             Kind::Summary => own.plus(account.sum_reports(Some(index), shared_limit(name, account), fleet)),
+            // The primary must not take over what may have been used, so all that is not left here counts as used.
+            _ if fleet.allows_takeover && account.has_inherited_unknown_usage() => {
+                Usage { used: account.limit.saturating_sub(own.left).max(own.used), ..own }
+            }
             _ => Usage { used: own.used.saturating_add(account.inherited(Some(index))), ..own },
         };
 

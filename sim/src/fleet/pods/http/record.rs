@@ -127,6 +127,7 @@ impl World {
             has_state: false,
             has_sites: false,
             listed: if plan.uses_headless_service() { 0 } else { plan.slots },
+            listed_for: 0,
             skew: 2_000 * plan.clock_range_ms,
             recovery: outage_time(plan.interval.as_micros() as Micros),
             pods: pods.collect(),
