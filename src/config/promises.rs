@@ -15,7 +15,7 @@ use crate::ledger::{FirstWindow, LostPods, OnSilence};
 use crate::pod::{alone, preset};
 use crate::protocols::deployments::recount::is_recounted;
 use crate::quota::WindowKind;
-use crate::{Mode, Preset, Quota, Unit};
+use crate::{Mode, Quota, Unit};
 
 /// Estimates hold well while each request uses at most this percentage of a limit: docs/internals/scorecard.md.
 const SMALL_REQUEST_PERCENT: u64 = 2;
@@ -239,9 +239,8 @@ fn longest_wait(config: &Config) -> Option<String> {
 }
 
 fn takes_over(config: &Config) -> bool {
-    config.preset == Some(Preset::WholeLimit)
-        && config.gossip.lost_pods != LostPods::Keep
-        && config.gossip.first_window == FirstWindow::Admit
+    let gossip = &config.gossip;
+    config.preset.is_some_and(|preset| preset.takes_over(Some(gossip.lost_pods), gossip.first_window))
 }
 
 fn takeover(config: &Config, has_long_limits: bool) -> String {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::policy::Policy;
 use crate::ledger::{FirstWindow, LostPods, OnSilence};
+use crate::membership::roster::allows_takeover;
 
 /// A set of defaults that decides between using a whole limit and never exceeding it. See
 /// [`Builder::preset`](crate::Builder::preset).
@@ -44,6 +45,13 @@ impl Preset {
     /// Returns the policy that deployments have by default with this preset, as a base for your own.
     pub fn policy(self) -> Policy {
         Policy { wait: self.values().wait, ..Policy::default() }
+    }
+
+    /// Returns whether a pod with this preset and these settings takes over quota that has no holder. Without
+    /// `lost_pods`, the preset's own value applies.
+    #[doc(hidden)]
+    pub fn takes_over(self, lost_pods: Option<LostPods>, first_window: FirstWindow) -> bool {
+        allows_takeover(self == Self::WholeLimit, lost_pods.unwrap_or(self.values().lost_pods), first_window)
     }
 
     pub(crate) const fn values(self) -> Values {

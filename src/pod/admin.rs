@@ -193,6 +193,7 @@ pub fn status(pod: &dyn AdminPod) -> PodStatus {
         shown.lost_pods = settings::name_of(&fleet.roster.lost_pods(), &settings::LOST_PODS);
         shown.first_window = settings::name_of(&fleet.roster.first_window(), &settings::FIRST_WINDOW);
         shown.on_silence = settings::name_of(&fleet.roster.on_silence(), &settings::ON_SILENCE);
+        shown.takes_over = fleet.roster.allows_takeover();
     });
 
     if let Some(preset) = limiter.preset() {

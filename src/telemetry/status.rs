@@ -82,6 +82,9 @@ pub struct PodStatus {
     /// The value of `gossip.on_silence` that is in effect.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub on_silence: String,
+    /// Whether the settings let the pod take over quota that has no holder.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub takes_over: bool,
     /// Peers that are unreachable but not confirmed dead.
     pub silent: Vec<Trouble>,
     /// The replica id or the address of each silent pod whose share this pod has reclaimed.
@@ -441,6 +444,7 @@ impl From<&Status> for PodStatus {
             lost_pods: String::new(),
             first_window: String::new(),
             on_silence: String::new(),
+            takes_over: false,
             unusable: Vec::new(),
             hints: Vec::new(),
             taken_over: Vec::new(),

@@ -11,6 +11,11 @@ use crate::message::ReplicaId;
 use crate::message::silence::Subject;
 use crate::quota::Timestamp;
 
+/// Returns whether these settings allow takeovers. `lost_pods: keep` and `first_window: wait` each rule them out.
+pub(crate) fn allows_takeover(is_whole_limit: bool, lost_pods: LostPods, first_window: FirstWindow) -> bool {
+    is_whole_limit && lost_pods != LostPods::Keep && first_window != FirstWindow::Wait
+}
+
 impl Roster {
     pub(crate) const fn set_whole_limit(&mut self, is_whole_limit: bool) {
         self.silence.is_whole_limit = is_whole_limit;
@@ -27,10 +32,10 @@ impl Roster {
         self.silence.is_whole_limit
     }
 
-    /// Returns whether the settings allow takeovers. `lost_pods: keep` and `first_window: wait` each rule them out.
+    /// Returns whether this replica's settings allow takeovers.
     pub(crate) fn allows_takeover(&self) -> bool {
-        let waits = self.settings.first_window == FirstWindow::Wait || self.silence.waits_alone;
-        self.is_whole_limit() && self.lost_pods() != LostPods::Keep && !waits
+        let first_window = if self.silence.waits_alone { FirstWindow::Wait } else { self.settings.first_window };
+        allows_takeover(self.is_whole_limit(), self.lost_pods(), first_window)
     }
 
     /// Returns whether this replica may take over quota now.

@@ -10,8 +10,9 @@ use std::time::Duration;
 use serde_json::Value;
 
 use self::names::title;
-use crate::ledger::Blocked;
-use crate::pod::terminal;
+use crate::Preset;
+use crate::ledger::{Blocked, FirstWindow};
+use crate::pod::{settings, terminal};
 use crate::telemetry::{
     CallerUsage, CallersStatus, Class, ClassQuota, Excess, LearnedLimit, Limit, LimitUsage, Peer, PodStatus,
     QuotaStatus, ShownMode, SlotUsage, WouldRefuse,
@@ -240,7 +241,10 @@ fn format_usage(usage: &CallerUsage) -> String {
 
 /// Returns whether the pod's settings let it use a running window of which it was given no share.
 fn takes_over(status: &PodStatus) -> bool {
-    status.preset == "whole_limit" && status.lost_pods != "keep" && status.first_window != "wait"
+    // Pods up to 0.7.0 lack the field `takes_over`, and older ones do not report these settings either.
+    let lost_pods = settings::parse_lost_pods(&status.lost_pods).ok();
+    let first_window = settings::first_window(&status.first_window).unwrap_or(FirstWindow::Admit);
+    status.preset == Preset::WholeLimit.name() && Preset::WholeLimit.takes_over(lost_pods, first_window)
 }
 
 fn condition(status: &PodStatus) -> String {

@@ -13,8 +13,7 @@ const load = async (path) => (await fetch(path, { headers, signal: AbortSignal.t
 
 function condition(status) {
   if (status.declared_gone) return "It was declared dead.";
-  const takesOver = status.preset === "whole_limit" && status.lost_pods !== "keep" && status.first_window !== "wait";
-  const ready = status.has_share || takesOver ? "It is ready" : "It is ready, but has no share of the current window yet";
+  const ready = status.has_share || status.takes_over ? "It is ready" : "It is ready, but has no share of the current window yet";
   const state = status.leaving ? "It is shutting down" : status.ready ? ready : "It is not ready";
   if (!status.addr) return `${state}, and alone. No peers are configured.`;
   const peers = livePeers(status).filter((peer) => peer.reachable).length;

@@ -1,5 +1,7 @@
 //! Daily limits through lost pods and changed configurations.
 
+use std::time::Duration;
+
 use quotum::ledger::{Directory, FirstWindow, Ledger, LostPods, Message, Note, RosterSettings, Zone};
 use quotum::{Claim, Limiter, Mode, Portion, Quota};
 
@@ -252,21 +254,60 @@ fn elastic_allowance_is_not_renewed() {
     assert_eq!(fleet.drain_all(1), 0);
 }
 
-#[test]
-fn class_keeps_its_guarantee_of_returned_quota() {
-    let mut fleet = Fleet::new(day(9_000), START);
+/// Returns three pods at which 40% of the limit is guaranteed to chats.
+fn fleet_with_classes(quota: Quota, start_ms: u64) -> Fleet {
+    let mut fleet = Fleet::new(quota, start_ms);
     fleet.classes = vec![("chat", 1), ("job", 1)];
     fleet.guarantees = vec![("chat", 40.0)];
     add(&mut fleet, 3);
-    lose(&mut fleet, 0);
-    let taken = ["job", "chat"].map(|class| {
-        let handles = fleet.pods[1..].iter().map(|pod| pod.handle.class(class).unwrap());
+    fleet
+}
+
+/// Returns what jobs can spend at the live pods, and what chats can spend after them.
+fn drain_classes(fleet: &Fleet) -> [usize; 2] {
+    ["job", "chat"].map(|class| {
+        let handles = live(fleet).into_iter().map(|pod| fleet.pods[pod].handle.class(class).unwrap());
         let drain = |it: quotum::Handle| {
             std::iter::from_fn(|| it.try_acquire(Claim::tokens(10)).ok().map(|it| it.settle(10))).count()
         };
         10 * handles.map(drain).sum::<usize>()
-    });
-    assert_eq!(taken, [5_400, 3_600]);
+    })
+}
+
+#[test]
+fn class_keeps_its_guarantee_of_returned_quota() {
+    let mut fleet = fleet_with_classes(day(9_000), START);
+    lose(&mut fleet, 0);
+    assert_eq!(drain_classes(&fleet), [5_400, 3_600]);
+}
+
+#[test]
+fn withdrawn_share_is_no_longer_set_aside_for_a_class() {
+    let hour = Quota::tokens(9_000).per(Duration::from_secs(3_600)).at_once();
+    let next_hour = START + 20 * MINUTE;
+    let mut fleet = fleet_with_classes(hour, next_hour - MINUTE);
+
+    // The other two divide the next hour, and this pod takes its share too.
+    let newest = (0..3).max_by_key(|pod| fleet.pods[*pod].id).unwrap();
+    fleet.cut.extend((0..3).flat_map(|other| [(newest, other), (other, newest)]));
+    fleet.run_until(next_hour + 5_000);
+    assert_eq!(fleet.rights(next_hour), 12_000);
+
+    fleet.cut.clear();
+    fleet.run(100);
+    assert_eq!(drain_classes(&fleet), [5_400, 3_600]);
+}
+
+#[test]
+fn lowered_day_shrinks_the_classes_shares_once() {
+    let mut fleet = fleet_with_classes(day(9_000), START);
+    for pod in &mut fleet.pods {
+        let builder = Limiter::builder().deployment_with(DEPLOYMENT, [day(7_500)], fleet.policy.clone());
+        let builder = builder.classes(DEPLOYMENT, fleet.classes.clone()).guarantee(DEPLOYMENT, "chat", 40.0);
+        pod.limiter = pod.limiter.reconfigure(builder).unwrap();
+    }
+    fleet.run(PROMISED);
+    assert_eq!(drain_classes(&fleet), [4_500, 3_000]);
 }
 
 #[test]

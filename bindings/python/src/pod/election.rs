@@ -6,13 +6,13 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use pyo3::prelude::*;
+use quotum::Limiter;
 use quotum::cluster::{Cluster, ClusterConfig, JoinError};
-use quotum::ledger::{FirstWindow, LostPods};
+use quotum::ledger::FirstWindow;
 use quotum::pod::file::FileError;
 use quotum::pod::reread::{Files, Reread};
 use quotum::pod::{alone, startup};
 use quotum::telemetry::Telemetry;
-use quotum::{Limiter, Preset};
 use tokio::net::{TcpListener, UnixListener, UnixStream};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -117,9 +117,8 @@ impl Shared {
     /// Returns whether the settings let the pod take over quota that has no holder.
     /// Such a takeover (docs/internals/takeover.md) is not the same as a change of owner.
     fn takes_over(&self) -> bool {
-        self.settings.preset == Some(Preset::WholeLimit)
-            && self.settings.lost_pods != Some(LostPods::Keep)
-            && self.settings.config.first_window == FirstWindow::Admit
+        let settings = &self.settings;
+        settings.preset.is_some_and(|preset| preset.takes_over(settings.lost_pods, settings.config.first_window))
     }
 
     /// Runs a future. Returns `None` if a stop is requested before it completes.

@@ -5,10 +5,11 @@
 //! `actor` is a replica's local index. `fleet.attached` is false on a standalone replica, which has no peers.
 
 pub(crate) mod admit;
-pub(crate) mod amounts;
-mod buckets;
+mod amounts;
+pub(crate) mod buckets;
 pub(crate) mod bursts;
 mod closed;
+mod correction;
 pub(crate) mod excess;
 pub(crate) mod fair_share;
 mod fetch;

@@ -191,15 +191,12 @@ impl ClassShares {
         }
     }
 
-    pub(crate) const fn add_share(&mut self, share: i64) {
-        self.share += share;
-    }
-
-    /// Shrinks this replica's share by rights that were taken back, so that no class keeps a part of them set aside.
-    pub(crate) fn remove_share(&mut self, amount: u64) {
+    /// Follows a correction of this replica's rights. The classes divide new rights like a share, and keep no part of
+    /// removed ones set aside.
+    pub(crate) fn correct_share(&mut self, change: i64) {
         // One replica takes back the surplus of a lowered amount for all, but each has shrunk its own share already.
-        if !self.was_lowered {
-            self.share = self.share.saturating_sub_unsigned(amount).max(0);
+        if change > 0 || !self.was_lowered {
+            self.share = self.share.saturating_add(change).max(0);
         }
     }
 
