@@ -1,7 +1,20 @@
 //! The application of the judge's rules to one limit, with the counts that a sweep reports.
 
-use crate::judge::{Fleet, Limit, Violation};
+use quotum::{Quota, Timestamp};
+
+use crate::judge::{Fleet, Limit, Shape, Violation};
 use crate::oracle::Oracle;
+
+impl Shape {
+    /// Returns the shape of a configured bucket, with the figures that `quotum check-config` prints.
+    pub(crate) fn bucket(quota: Quota) -> Self {
+        Self::Bucket {
+            length: quota.window().duration().as_micros() as u64,
+            saves: quota.largest_claim() as f64 / quota.amount() as f64,
+            slice: quota.grid().window_at(Timestamp::ZERO).length().as_micros() as u64,
+        }
+    }
+}
 
 impl Oracle {
     /// Counts a limit's requests, and returns its earliest violation.

@@ -14,7 +14,7 @@ pub(crate) struct Fleet {
     pub(crate) has_sites: bool,
     /// The length of the static list of addresses, or 0 with DNS.
     pub(crate) listed: usize,
-    /// For how long DNS lists a stopped pod, if new pods wait for every address that they have seen.
+    /// For how long DNS lists a stopped pod.
     pub(crate) listed_for: Time,
     /// The largest difference between two clocks.
     pub(crate) skew: Time,
@@ -65,10 +65,12 @@ pub(crate) enum Shape {
         length: Time,
         steps: u64,
     },
-    /// A bucket that holds one `length` of refills, of which quotum promises to save the part `saves`.
+    /// A bucket that holds one `length` of refills, of which quotum promises to save the part `saves`. It is refilled
+    /// once in each aligned `slice`.
     Bucket {
         length: Time,
         saves: f64,
+        slice: Time,
     },
     InFlight,
 }

@@ -96,11 +96,23 @@ impl Fleet {
         forgotten
     }
 
+    /// Returns until when the quota that a cut has doubled may be spent. A refill that both sides got lasts a window.
+    fn doubled_until(&self, limit: &Limit, cut: &Cut) -> Time {
+        let returned = cut.lasts.end + RETURN + self.skew;
+        let has_new_pod = self.pods.iter().any(|pod| cut.lasts.contains(&pod.runs.start));
+        match limit.shape {
+            Shape::Bucket { length, slice, .. } if has_new_pod || cut.lasts.start / slice != returned / slice => {
+                returned + length
+            }
+            _ => returned,
+        }
+    }
+
     /// Returns how much a cut may have doubled of the quota of a span, of which `allowed` has been released.
     fn doubled(&self, limit: &Limit, index: usize, span: Range<Time>, allowed: f64, usage: AroundCut) -> f64 {
         let cut = &self.cuts[index];
-        let kept_for = if matches!(limit.shape, Shape::Bucket { .. }) { limit.length() } else { 0 };
-        let overlaps = cut.lasts.start <= span.end && span.start < cut.lasts.end + self.recovery + kept_for;
+        let until = self.doubled_until(limit, cut).max(cut.lasts.end + self.recovery);
+        let overlaps = cut.lasts.start <= span.end && span.start < until;
         if limit.is_callers {
             return if overlaps { allowed } else { 0.0 };
         }
@@ -128,7 +140,6 @@ impl Fleet {
         let forgotten = if may_exceed { self.forgotten(limit) } else { Vec::new() };
         let cuts = if may_exceed { &self.cuts[..] } else { &[] };
         let is_bucket = matches!(limit.shape, Shape::Bucket { .. });
-        let after_cut = RETURN + self.skew + if is_bucket && limit.length() <= MINUTE { limit.length() } else { 0 };
 
         let served = Vec::from_iter(limit.requests.iter().filter(|request| request.used > Some(0)));
         let forgotten_since = Vec::from_iter(served.iter().map(|request| {
@@ -158,7 +169,7 @@ impl Fleet {
                     let began = cut.lasts.start - limit.report_time;
                     let is_cut_off = cut.addresses.contains(&self.pods[request.pod].address);
                     let from = if is_cut_off { began } else { cut.lasts.end };
-                    if (from..cut.lasts.end + after_cut).contains(&request.decided) {
+                    if (from..self.doubled_until(limit, cut)).contains(&request.decided) {
                         usage.served += counted;
                     } else if request.decided < began {
                         usage.before += counted;
@@ -192,7 +203,8 @@ impl Fleet {
 
         // An address stays a member if it is in a static list, if its last pod was lost, or if a new fleet has seen it.
         let fleet_start = self.running(now).map(|pod| self.pods[pod].runs.start).min().unwrap_or(0);
-        let was_seen = |pod: &Pod| (pod.runs.end..pod.runs.end + self.listed_for).contains(&fleet_start);
+        let waits = self.whole_limit_from.is_none_or(|from| fleet_start < from);
+        let was_seen = |pod: &Pod| waits && (pod.runs.end..pod.runs.end + self.listed_for).contains(&fleet_start);
         let missing_since = |address| match self.pods.iter().rfind(|it| it.address == address && it.runs.start <= now) {
             Some(pod) if now < pod.runs.end => None,
             Some(pod) => (self.is_lost(pod) || address < self.listed || was_seen(pod)).then_some(pod.runs.end),
@@ -241,7 +253,7 @@ impl Fleet {
         let amount = limit.amounts(start.max(request.sent - MINUTE), request.decided).fold(f64::MAX, f64::min);
         let usable = amount * part * if limit.has_classes { 0.7 } else { 0.9 };
         let (released, refill) = match limit.shape {
-            Shape::Bucket { length, saves } => (saves, 1.0 / length as f64),
+            Shape::Bucket { length, saves, .. } => (saves, 1.0 / length as f64),
             _ => (limit.released(start, request.sent - self.skew), 0.0),
         };
 

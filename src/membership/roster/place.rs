@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use super::entry::Entry;
 use super::{Roster, hash_of};
 use crate::membership::share::share_by_rank;
 use crate::message::ReplicaId;
@@ -77,7 +78,8 @@ impl Roster {
         let mut replicas = 1;
         let mut rank = 0;
         for (id, entry) in &self.members {
-            if entry.counts_in(start) && !entry.watch.skipped.contains(start) {
+            let is_member = entry.counts_in(start) || self.replaces_its_address(*id, start);
+            if is_member && !entry.watch.skipped.contains(start) {
                 replicas += 1;
                 let theirs = order(entry.hash, key, window);
                 // Branchless, because a branch would be mispredicted for half of the members.
@@ -97,6 +99,16 @@ impl Roster {
             && self.given_up_ids.iter().all(is_skipped)
             && start >= self.ranked_from;
         Some(Place { replicas, rank: ranked.then_some(rank) })
+    }
+
+    /// Returns whether a peer that this replica had given up on has a share of a window. Its address was counted until
+    /// it replied, so it must count in the windows that were frozen by then.
+    fn replaces_its_address(&self, id: ReplicaId, start: Timestamp) -> bool {
+        let has_share = |entry: &Entry| {
+            entry.first.is_some_and(|first| first <= start) && entry.gone.is_none_or(|gone| start < gone)
+        };
+        let was_given_up = self.given_up_ids.contains(&id) || self.formerly_given_up.contains(&id);
+        was_given_up && self.members.get(&id).is_some_and(has_share)
     }
 
     /// Returns for how many addresses that have not replied a share of a window is set aside.

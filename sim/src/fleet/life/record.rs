@@ -25,6 +25,8 @@ pub(super) struct Record {
     requests: BTreeMap<(Limit, u8), Vec<Request>>,
     cuts: Vec<Cut>,
     pub(super) crashed: BTreeSet<usize>,
+    /// When a pod started while no other ran.
+    pub(super) cold_starts: Vec<Micros>,
     /// When a pod was reloaded or told to stop.
     pub(super) actions: Vec<Micros>,
     /// When each edit began.
@@ -162,7 +164,7 @@ impl World {
             has_state: self.plan.persists_state,
             has_sites: self.plan.losses.sites.is_some(),
             listed: if self.plan.uses_headless_service() { 0 } else { self.plan.slots },
-            listed_for: if self.plan.preset == Some(Preset::NeverExceed) { self.plan.delisted_after } else { 0 },
+            listed_for: self.plan.delisted_after,
             skew: self.clock_skew(),
             recovery: outage_time(self.gossip_interval()),
             pods: pods.collect(),
@@ -176,9 +178,7 @@ impl World {
         let quota = limit.quota(&self.plan);
         let shape = match limit {
             _ if limit.has_slots() => Shape::InFlight,
-            _ if limit.is_bucket() => {
-                Shape::Bucket { length, saves: quota.largest_claim() as f64 / quota.amount() as f64 }
-            }
+            _ if limit.is_bucket() => Shape::bucket(quota),
             // Each quarter of a sliding window admits a fifth of its amount.
             Limit::Sliding => Shape::Window { length: length / 4, steps: 1 },
             Limit::Day if length == DAY && self.outages().is_gradual => Shape::Window { length, steps: 144 },
@@ -237,7 +237,10 @@ impl World {
         let grid = limit.quota(&self.plan).grid();
         let slice_at = |at: Micros| grid.window_at(Timestamp::from_unix_ms(at / 1_000));
         let began = version.checked_sub(1).map(|edit| self.since_epoch(record.edits[edit]));
-        let has_refills = began.is_none_or(|began| slice_at(began) != slice_at(in_force));
+        // A fleet that starts without state has a full bucket.
+        let mut pods = self.replicas.iter().filter(|replica| replica.version == version);
+        let starts_full = !self.plan.persists_state && pods.any(|replica| record.cold_starts.contains(&replica.born));
+        let has_refills = starts_full || began.is_none_or(|began| slice_at(began) != slice_at(in_force));
         let is_lowered =
             limit.amount_of_version(&self.plan, version) > limit.amount_of_version(&self.plan, version + 1);
         if limit.is_bucket() && is_lowered && has_refills { in_force + length } else { in_force }

@@ -142,7 +142,7 @@ fn judged_limit(plan: &Plan, held: Vec<u64>, requests: Vec<Request>) -> Limit {
     let length = plan.window();
     let amount = quota.amount() as f64;
     let shape = match quota.kind() {
-        WindowKind::Bucket { .. } => Shape::Bucket { length, saves: quota.largest_claim() as f64 / amount },
+        WindowKind::Bucket { .. } => Shape::bucket(quota),
         WindowKind::Day { .. } => Shape::Window { length, steps: 144 },
         _ => Shape::Window { length, steps: 1 },
     };
