@@ -4,6 +4,7 @@
 
 mod actions;
 mod clients;
+mod judging;
 mod limits;
 mod oracle;
 mod outage_clients;
@@ -66,8 +67,7 @@ pub(super) struct LifeRun {
     exhausting: usize,
     table_size: usize,
     record: Record,
-    /// What a planted bug still lets through beyond the day's limit.
-    planted_excess: planted::Excess,
+    planted_excess: PlantedExcess,
 }
 
 impl LifeRun {
@@ -84,7 +84,7 @@ impl LifeRun {
             exhausting: 0,
             table_size: 0,
             record: Record::default(),
-            planted_excess: planted::Excess::default(),
+            planted_excess: PlantedExcess::default(),
         }
     }
 }
@@ -96,4 +96,13 @@ struct SickPod {
     sickness: Sickness,
     since: Micros,
     until: Micros,
+}
+
+/// Tokens that a planted bug lets through although the limiter has rejected them.
+#[derive(Debug, Default)]
+struct PlantedExcess {
+    granted: u64,
+    spent: u64,
+    /// The only address number that may spend them, while it is cut off.
+    slot: Option<usize>,
 }

@@ -1,17 +1,8 @@
 //! Planted bugs that exceed one term of the judge's first rule by a tenth, in the daily limit.
 
-use super::{Call, Limit};
+use super::{Call, Limit, PlantedExcess};
 use crate::canary::Canary;
 use crate::fleet::world::World;
-
-/// Tokens that are let through although the limiter has rejected them.
-#[derive(Debug, Default)]
-pub(super) struct Excess {
-    granted: u64,
-    spent: u64,
-    /// The only address number that may spend them, while it is cut off.
-    slot: Option<usize>,
-}
 
 impl World {
     pub(super) fn plant_at_cold_start(&mut self) {
@@ -23,7 +14,7 @@ impl World {
     pub(super) fn plant_at_cut(&mut self, slot: usize) {
         if self.options.canary == Some(Canary::ExcessOfDoubled) {
             let share = Limit::Day.amount(&self.plan) / self.by_addr.len() as u64;
-            self.life.planted_excess = Excess { granted: share / 10, spent: 0, slot: Some(slot) };
+            self.life.planted_excess = PlantedExcess { granted: share / 10, spent: 0, slot: Some(slot) };
         }
     }
 
