@@ -184,6 +184,12 @@ impl Deployments {
             let state = &self.limits.keys[key];
             let current = state.window_at(now);
             let next = state.window_after(now);
+
+            // A peer may already have all of the next slice. The next process must not take it too if it starts first.
+            let account = state.open.get(&next.number());
+            if account.is_some_and(|account| account.peers.values().any(|row| row.spendable > 0)) {
+                self.freeze_slice(fleet, next, now);
+            }
             if fleet.roster.has_frozen(next.start()) {
                 self.open(fleet, key, next, now); // The next process could not take this share.
                 self.mark_reclaimed(fleet, key, now);
