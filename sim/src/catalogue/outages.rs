@@ -428,6 +428,6 @@ mod tests {
 
         let text = String::from_iter(plans.map(|plan| format!("{:?}", plan.life.expect("it has actions").actions)));
         let hash = text.bytes().fold(0, |hash, byte| crate::rng::mix(hash ^ u64::from(byte)));
-        assert_eq!(hash, 0);
+        assert_eq!(hash, 5_361_898_807_941_836_128);
     }
 }

@@ -202,8 +202,7 @@ impl World {
         let slice_at = |at: Micros| grid.window_at(Timestamp::from_unix_ms(at / 1_000));
         let began = version.checked_sub(1).map(|edit| self.since_epoch(record.edits[edit]));
         // A fleet that starts without state has a full bucket.
-        let mut pods = self.replicas.iter().filter(|replica| replica.version == version);
-        let starts_full = !self.plan.persists_state && pods.any(|replica| record.cold_starts.contains(&replica.born));
+        let starts_full = !self.plan.persists_state && record.cold_starts.contains(&version);
         let has_refills = starts_full || began.is_none_or(|began| slice_at(began) != slice_at(in_force));
         let is_lowered =
             limit.amount_of_version(&self.plan, version) > limit.amount_of_version(&self.plan, version + 1);

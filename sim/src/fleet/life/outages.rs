@@ -86,7 +86,7 @@ impl World {
             self.new_slot();
         }
         if self.by_addr.is_empty() && !self.replicas.is_empty() {
-            self.life.record.cold_starts.push(self.at);
+            self.life.record.cold_starts.push(self.versions.len() - 1);
             self.plant_at_cold_start();
             if self.plan.persists_state {
                 self.reach("all pods restarted with state");

@@ -14,8 +14,8 @@ pub(super) struct Record {
     pub(super) requests: BTreeMap<(Limit, u8), Vec<Request>>,
     pub(super) cuts: Vec<Cut>,
     pub(super) crashed: BTreeSet<usize>,
-    /// When a pod started while no other ran.
-    pub(super) cold_starts: Vec<Micros>,
+    /// The versions of the limits with which a pod has started while no other ran.
+    pub(super) cold_starts: Vec<usize>,
     /// When a pod was reloaded or told to stop.
     pub(super) actions: Vec<Micros>,
     /// When each edit began.
