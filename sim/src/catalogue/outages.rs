@@ -60,7 +60,7 @@ const DAY: Micros = 86_400 * SECOND;
 /// The kinds of edit whose draw is part of the plans of `life-outages`.
 const FIRST_EDITS: [EditKind; 4] = [EditKind::Added, EditKind::Replaced, EditKind::Raised, EditKind::NewDeployment];
 
-/// What makes a plan harsher than those of `life-outages`.
+/// The extra faults and traffic that a plan has beyond those of `life-outages`.
 #[derive(Clone, Copy, Debug, Default)]
 struct Additions {
     is_gradual: bool,

@@ -5,7 +5,7 @@ use std::ops::Range;
 /// Microseconds since the Unix epoch.
 pub(super) type Time = u64;
 
-/// What happened to a fleet.
+/// The settings of a fleet, and the actions and faults of its run.
 #[derive(Debug, Default)]
 pub(crate) struct Fleet {
     /// From when all pods had `whole_limit`. It is `None` with `never_exceed`.
@@ -85,7 +85,7 @@ pub(crate) struct Request {
     /// When its response ended, or when it was rejected.
     pub(crate) ended: Time,
     pub(crate) reserved: u64,
-    /// What the upstream counted against this limit, or `None` if the request was rejected.
+    /// The usage that the upstream counted against this limit, or `None` if the request was rejected.
     pub(crate) used: Option<u64>,
     /// Whether its client was rejected a second earlier.
     pub(crate) is_repeat: bool,

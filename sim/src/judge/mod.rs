@@ -33,7 +33,7 @@ struct Forgotten {
 #[derive(Clone, Copy, Default)]
 struct AroundCut {
     before: f64,
-    /// What the cut-off side served, and what anyone served just after its return.
+    /// The usage on the cut-off side, and on all pods just after its return.
     served: f64,
 }
 

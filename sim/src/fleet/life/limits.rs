@@ -54,7 +54,7 @@ pub(in crate::fleet) struct Call {
     pub(super) taken: Option<u64>,
     /// Whether it repeats a request that was rejected.
     pub(super) is_repeat: bool,
-    /// What its response uses, as a percentage of `cost`.
+    /// The usage of its response, as a percentage of `cost`.
     pub(super) used_percent: u64,
 }
 
