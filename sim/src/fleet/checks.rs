@@ -108,8 +108,10 @@ impl World {
             self.check_replica(number, &mut sums);
         }
 
-        // Only the upstream judges a preset, so that its planted bugs must cause a real excess.
-        if self.plan.preset.is_some() {
+        // Only the upstream judges `never_exceed`, so that its planted bugs must cause a real excess. Where pods fail
+        // under `whole_limit`, the takeover doubles rights on purpose, and the judge bounds that.
+        let has_takeovers = self.plan.http.as_ref().is_some_and(|http| http.judges_recovery);
+        if self.plan.preset == Some(quotum::Preset::NeverExceed) || has_takeovers {
             return;
         }
 
