@@ -64,11 +64,7 @@ impl Deployments {
         if changed {
             // Logging the change makes this replica relay the row to other peers.
             peer.changed = self.cursors.changes.record(RowId { key, window: window.number(), actor });
-
-            // A dead replica's rows of past windows can be relayed long after its death, and must not end its skip.
-            if now < window.end() || !fleet.roster.is_skipped(row.replica) {
-                fleet.roster.record_activity(row.replica, now);
-            }
+            fleet.roster.record_activity(row.replica, now);
         }
 
         let limit = state.limit;
