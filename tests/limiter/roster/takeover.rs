@@ -46,8 +46,8 @@ struct Pods {
     listed: Vec<usize>,
     settings: RosterSettings,
     lost_pods: LostPods,
-    /// Whether each address has its own DNS name.
-    has_names: bool,
+    /// The number of DNS names, to which the addresses are assigned in turn.
+    names: usize,
     /// Whether a single pod looks for peers too, as it must for a rollout.
     has_seeds: bool,
 }
@@ -57,7 +57,7 @@ impl Pods {
         let mut fleet = Fleet::new(quota, START + 10 * 24 * 3_600_000);
         fleet.preset = Some(Preset::WholeLimit);
         let listed = Vec::from_iter(0..listed);
-        Self { fleet, listed, settings: settings(), lost_pods: LostPods::Failover, has_names: false, has_seeds: false }
+        Self { fleet, listed, settings: settings(), lost_pods: LostPods::Failover, names: 0, has_seeds: false }
     }
 
     fn with_state(mut self, name: &str) -> Self {
@@ -87,8 +87,9 @@ impl Pods {
 
     fn run(&mut self, seconds: usize) {
         let addresses: Vec<SocketAddr> = self.listed.iter().copied().map(address).collect();
-        let name = |at: &SocketAddr| NameAnswer { name: at.to_string(), listed: vec![*at], error: None };
-        let names: Vec<NameAnswer> = addresses.iter().filter(|_| self.has_names).map(name).collect();
+        let listed = |name: usize| addresses.iter().skip(name).step_by(self.names).copied().collect();
+        let answer = |name: usize| NameAnswer { name: format!("name-{name}"), listed: listed(name), error: None };
+        let names: Vec<NameAnswer> = (0..self.names).map(answer).collect();
         let versions = self.fleet.pods.iter().map(|pod| (pod.id, 3)).collect();
         for _ in 0..seconds {
             for pod in self.live() {
@@ -309,6 +310,62 @@ fn two_pods_that_meet_again_make_no_third_copy_of_a_callers_minute() {
 }
 
 #[test]
+fn two_sites_that_meet_again_make_no_third_copy_of_a_callers_minute() {
+    // Only the caller's primary takes over, so each pod of the larger site takes a turn at being the first.
+    for order in [[0, 2, 1], [2, 0, 1]] {
+        let mut pods = Pods::new(hour(), 3);
+        pods.names = 2;
+        let mut pods = pods.started();
+        let callers = order.map(|pod| pods.caller(pod));
+        pods.cut_off(1);
+        pods.run(60);
+        pods.fleet.cut.clear();
+        pods.run(3);
+
+        let mut admitted = 0;
+        for caller in &callers {
+            admitted += (0..).take_while(|_| pods.take_for(caller, 1)).count() as u64;
+        }
+        assert!((BUDGET..=2 * BUDGET).contains(&admitted), "{admitted} in the order {order:?}");
+    }
+}
+
+#[test]
+fn stalled_pod_drops_its_reclaimed_share_although_it_saw_no_silence() {
+    let mut pods = Pods::new(Quota::tokens(LIMIT).per_minute(), 2).started();
+    pods.run(60);
+    pods.fleet.pods[0].alive = false;
+    pods.run(60);
+    assert_eq!(pods.fleet.pods[1].drain(1), LIMIT);
+
+    // The waiting frames arrive before the first tick.
+    pods.fleet.pods[0].alive = true;
+    pods.fleet.heartbeat();
+    assert_eq!(pods.drain(), 0);
+}
+
+#[test]
+fn late_row_of_a_dead_pod_does_not_delay_the_takeover() {
+    let mut pods = Pods::new(hour(), 3).started();
+    pods.spend();
+    assert!(pods.fleet.pods[0].try_take(1));
+    pods.fleet.pass(100);
+    pods.fleet.tick_all();
+    let last_packets = pods.fleet.collect();
+    pods.fleet.kill(0);
+
+    // The two survivors relay the rows to each other.
+    pods.run(5);
+    for packet in last_packets.iter().filter(|packet| packet.from == 0) {
+        let message = packet.message.clone().unwrap();
+        let relay = pods.fleet.pods[3 - packet.to].id;
+        pods.fleet.pods[packet.to].limiter.with_ledger(|ledger, now| ledger.handle_message(relay, message, now));
+    }
+    pods.run(PROMISED - 5);
+    assert_eq!(pods.fleet.drain_all(1), LIMIT - 2_701);
+}
+
+#[test]
 fn callers_usage_at_a_departed_pod_without_reports_is_not_issued_again() {
     let mut pods = Pods::new(hour(), 1);
     pods.listed = vec![0, 1];
@@ -351,7 +408,7 @@ fn two_pods_that_have_never_met_keep_their_halves() {
 #[test]
 fn three_names_with_one_address_each_need_the_majority() {
     let mut pods = Pods::new(hour(), 3);
-    pods.has_names = true;
+    pods.names = 3;
     let mut pods = pods.started();
     pods.spend();
     pods.cut_off(0);

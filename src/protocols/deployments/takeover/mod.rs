@@ -83,6 +83,13 @@ impl Takeovers {
         self.set(shape, Takeover { issued: takeover.issued.saturating_add(amount), ..takeover });
     }
 
+    /// Forgets a gap that a recount has closed. Otherwise the recount's transfers in transit would seem to continue it.
+    pub(crate) fn forget_gap(&mut self, shape: Shape, window: Window) {
+        let mut takeover = self.get(shape, window);
+        takeover.observe(0);
+        self.set(shape, takeover);
+    }
+
     pub(crate) fn forget_ended(&mut self, now: Timestamp) {
         self.by_shape.retain(|_, takeover| now < takeover.window_end);
         while let Some(ended) = self.peer_quotas.first_entry().filter(|entry| entry.key().0.end <= now) {

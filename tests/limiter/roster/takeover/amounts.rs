@@ -1,8 +1,8 @@
 //! Lowered amounts of long windows and buckets.
 
-use quotum::Quota;
+use quotum::{Claim, Quota};
 
-use super::{LIMIT, Pods, long_quotas};
+use super::{LIMIT, PROMISED, Pods, long_quotas};
 use crate::size::cases;
 
 /// Less than any of the long quotas has released of `LIMIT`.
@@ -69,6 +69,26 @@ fn lowered_day_applies_while_a_lost_pod_is_not_confirmed_dead() {
     pods.edit(small, Method::Reload);
     pods.run(4);
     assert_left(&mut pods, small, "");
+}
+
+#[test]
+fn refund_is_not_spent_while_the_usage_exceeds_a_lowered_day() {
+    let (small, large) = small_and_large().next().unwrap();
+    for size in [1, 3] {
+        let mut pods = Pods::new(large, size).started();
+        let handle = pods.fleet.pods[0].handle.clone();
+        let reserve = || handle.try_acquire(Claim::tokens(LIMIT)).unwrap();
+        let permits = [reserve(), reserve()];
+        pods.edit(small, Method::Reload);
+        pods.run(PROMISED);
+
+        let [first, second] = permits;
+        first.settle(SPENT);
+        assert!(!pods.fleet.pods[0].try_take(1), "{size} pods");
+
+        second.settle(0);
+        assert_left(&mut pods, small, &format!("{size} pods"));
+    }
 }
 
 #[test]
