@@ -67,11 +67,15 @@ impl Fleet {
         let mut forgotten = Vec::new();
 
         for period in self.events().windows(2) {
-            let (since, until) = (period[0], period[1]);
+            let since = period[0];
+            let until = period[1];
             let running = Vec::from_iter(self.running(since));
             for &pod in running.iter().filter(|pod| self.pods[**pod].runs.start == since) {
                 let previous = (0..pod).rfind(|other| self.pods[*other].address == self.pods[pod].address);
-                if let Some(previous) = previous.filter(|_| self.has_state && is_stored) {
+                if self.has_state
+                    && is_stored
+                    && let Some(previous) = previous
+                {
                     heard[pod] = heard[previous].clone();
                 }
             }
@@ -117,8 +121,12 @@ impl Fleet {
             return if overlaps { allowed } else { 0.0 };
         }
 
-        let pods = self.running(cut.lasts.start).count();
-        let share = if pods <= 2 || self.has_sites { 1.0 } else { cut.addresses.len() as f64 / pods as f64 };
+        // A window that is divided while a pod is down has larger shares.
+        let is_pair = self.running(cut.lasts.start).count() <= 2 || self.has_sites;
+        let ends = self.pods.iter().map(|pod| pod.runs.end).filter(|end| cut.lasts.contains(end));
+        let fewest = ends.chain([cut.lasts.start]).map(|at| self.running(at).count()).min().unwrap_or(0);
+        let share = if is_pair { 1.0 } else { cut.addresses.len() as f64 / fewest.max(1) as f64 };
+
         let amount = limit.amounts(cut.lasts.start, span.end).fold(0.0, f64::max);
         let released = amount * limit.released(span.start, span.end);
         let earlier = amount * limit.released(span.start, cut.lasts.start);
@@ -126,8 +134,10 @@ impl Fleet {
         let held = if has_expired { 0.0 } else { limit.held[index] as f64 + share * (released - earlier) };
         let owned = held.max(share * released);
 
-        // A pod that starts during a cut takes a share without knowing the usage, and keeps it afterwards.
-        if self.pods.iter().any(|pod| cut.lasts.contains(&pod.runs.start)) {
+        // A share is not taken back if the usage is unknown: to a pod that starts during the cut, or because pods
+        // without the preset have run in the window.
+        let has_new_pod = self.pods.iter().any(|pod| cut.lasts.contains(&pod.runs.start));
+        if has_new_pod || self.whole_limit_from > Some(span.start) {
             return if overlaps { owned } else { 0.0 };
         }
         let left = if limit.shape == Shape::InFlight { released } else { released - usage.before };
