@@ -124,6 +124,15 @@ impl Accounts {
         }
     }
 
+    /// Tells the handoff target what a caller has used here since the handoff, or a takeover would issue that again.
+    pub(super) fn report_to_target(&mut self, name: AccountKey, target: ReplicaId, fleet: &Snapshot) {
+        let Some(account) = self.accounts.get_mut(name) else { return };
+        if self.reports_usage && account.is_handed_over(target) {
+            let index = account.index_of(target);
+            self.send_usage(name, index, Kind::Attached, fleet);
+        }
+    }
+
     /// Sends the peer a usage report just before a message that requests, transfers or returns quota.
     pub(super) fn attach_usage(&mut self, name: AccountKey, index: usize, op: CallerOp, fleet: &Snapshot) {
         if !self.reports_usage {

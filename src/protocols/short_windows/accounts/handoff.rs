@@ -105,6 +105,8 @@ impl Accounts {
     /// It goes to the caller's primary or, if no peer can be the primary, to the handoff target.
     pub(super) fn pass_on(&mut self, key: AccountKey, fleet: &Snapshot) {
         let Some(leaving) = fleet.leaving() else { return };
+        self.report_to_target(key, leaving.target, fleet);
+
         let peer_waits =
             self.accounts.get(key).is_some_and(|account| account.others.iter().any(|other| other.need > 0));
         if !peer_waits && !self.waiting.contains_key(&key) {
