@@ -429,13 +429,13 @@ fn outages(seed: u64, preset: Preset) -> Plan {
     }
 
     // At 0.8, the traffic fits the limit but not the survivors' shares. Overload spans the end of a cut, and returns
-    // once the pods must have recovered.
+    // once the pods must have recovered. It then asks for more than a whole window.
     let fitting = rng.pick(&[0.3, 0.8, 0.8]);
     let loads = vec![
         Load { from: 0, factor: fitting },
         Load { from: rng.between(from, until), factor: 2.5 },
         Load { from: until + 3 * SECOND, factor: fitting },
-        Load { from: until + 10 * SECOND, factor: 2.5 },
+        Load { from: until + 10 * SECOND, factor: 6.0 },
     ];
     let quiet_from = until + 22 * SECOND;
     plan.end = quiet_from + plan.wait.as_micros() as Micros + 2 * SECOND;
