@@ -66,10 +66,7 @@ pub(super) fn request_rights(
         let changes = changes.wrapping_add(lost_holders as u16);
         if account.changes != changes {
             account.changes = changes;
-            for peer in fleet.reachable_peers() {
-                let index = account.index_of(peer);
-                account.others[index].may_hold_rights = true;
-            }
+            account.recall_from_all(fleet);
         }
     }
 
