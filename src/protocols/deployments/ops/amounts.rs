@@ -7,7 +7,6 @@ use crate::membership::Fleet;
 use crate::message::Row;
 use crate::message::recount::WindowKey;
 use crate::protocols::deployments::Deployments;
-use crate::protocols::deployments::limits::KeyState;
 use crate::protocols::deployments::recount::is_long;
 use crate::protocols::deployments::takeover::pods::CountedPods;
 use crate::protocols::deployments::windows::account::Account;
@@ -22,12 +21,6 @@ pub(super) struct TakeBackTerms {
     /// The number of replicas that get the chance first.
     pub(super) turn: u32,
     pub(super) most: u64,
-}
-
-impl KeyState {
-    pub(super) fn is_overspent(&self, number: u64) -> bool {
-        self.open.get(&number).is_some_and(|account| account.is_overspent)
-    }
 }
 
 impl Deployments {
@@ -85,23 +78,6 @@ impl Deployments {
                 self.request_row(fleet, key, window, peer.id);
             }
         }
-    }
-
-    /// Closes a window whose amount was lowered below its usage, because a refund would be spent before it is taken
-    /// back. The window opens again once it has room, and no surplus is left.
-    pub(super) fn close_if_overspent(&mut self, fleet: &Fleet, pods: &CountedPods, key: KeyNo, now: Timestamp) {
-        let window = self.limits.keys[key].window_at(now);
-        let was_overspent = self.limits.keys[key].is_overspent(window.number());
-        if !was_overspent && self.lowered_account(key, now).is_none() {
-            return;
-        }
-
-        let running = self.running_window(fleet, pods, key, now);
-        let is_overspent = running.is_some_and(|running| running.is_spent() || (was_overspent && running.gap() < 0));
-        if let Some(account) = self.limits.keys[key].open.get_mut(&window.number()) {
-            account.is_overspent = is_overspent;
-        }
-        self.update_window_bits(fleet, key, window);
     }
 
     /// Returns the terms on which this replica takes back a surplus. It has issued or restored `issued` of the window.

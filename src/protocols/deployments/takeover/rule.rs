@@ -62,9 +62,9 @@ impl Window {
         gap.clamp(-i128::from(Quota::MAX_AMOUNT), self.released.into()) as i64
     }
 
-    /// Returns whether the known usage has reached the released amount. A bucket is never spent, because it refills.
-    pub(crate) fn is_spent(&self) -> bool {
-        matches!(self.usage[..], [usage] if usage.used >= self.released)
+    /// Returns whether the known usage exceeds the released amount. It is false for a bucket, which refills.
+    pub(crate) fn is_overspent(&self) -> bool {
+        matches!(self.usage[..], [usage] if usage.used > self.released)
     }
 
     /// Returns how far the rights that pods hold or may hold fall short of the least that must be left.
