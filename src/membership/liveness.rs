@@ -64,6 +64,13 @@ impl Peers {
         self.by_id.get_mut(&id)
     }
 
+    /// Has all rows relayed to every peer once more.
+    pub(crate) fn restart_relaying(&mut self) {
+        for peer in self.by_id.values_mut() {
+            peer.relayed = 0;
+        }
+    }
+
     pub(crate) fn ids(&self) -> impl Iterator<Item = ReplicaId> {
         self.by_id.keys().copied()
     }

@@ -90,8 +90,16 @@ impl Deployments {
         now: Timestamp,
     ) -> TakeBackTerms {
         // A pod that has just resumed goes first, because it must do so before it is ready.
-        let lowered = self.lowered_account(key, now).filter(|_| !self.awaits_take_back(fleet));
-        let Some(account) = lowered else { return TakeBackTerms { turn: 0, most: issued } };
+        if self.awaits_take_back(fleet) {
+            return TakeBackTerms { turn: 0, most: issued };
+        }
+
+        // A new peer may be such a pod. It lends nothing until it is ready, so it would not repay a debt here.
+        let first_turns = self.settle_time(fleet, pods, 1);
+        let has_new_peer = pods.peers.iter().any(|peer| !peer.is_older && now.since(peer.id.started()) < first_turns);
+        let Some(account) = self.lowered_account(key, now) else {
+            return TakeBackTerms { turn: has_new_peer.into(), most: issued };
+        };
 
         // All pods see this surplus. If they acted together, they would take it back several times.
         let older = pods.peers.iter().filter(|peer| peer.is_older && !peer.is_leaving);
