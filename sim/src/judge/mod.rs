@@ -35,6 +35,8 @@ struct AroundCut {
     before: f64,
     /// The usage on the cut-off side, and on all pods just after its return.
     served: f64,
+    /// The part of `served` that the cut-off pods admitted too shortly before the cut to report it.
+    unreported: f64,
 }
 
 impl Fleet {
@@ -131,7 +133,8 @@ impl Fleet {
         let released = amount * limit.released(span.start, span.end);
         let earlier = amount * limit.released(span.start, cut.lasts.start);
         let has_expired = matches!(limit.shape, Shape::Window { .. }) && cut.lasts.start + self.skew < span.start;
-        let held = if has_expired { 0.0 } else { limit.held[index] as f64 + share * (released - earlier) };
+        let at_cut = limit.held[index] as f64 + usage.unreported;
+        let held = if has_expired { 0.0 } else { at_cut + share * (released - earlier) };
         let owned = held.max(share * released);
 
         // A share is not taken back if the usage is unknown: to a pod that starts during the cut, or because pods
@@ -181,6 +184,7 @@ impl Fleet {
                     let from = if is_cut_off { began } else { cut.lasts.end };
                     if (from..self.doubled_until(limit, cut)).contains(&request.decided) {
                         usage.served += counted;
+                        usage.unreported += if request.decided < cut.lasts.start { counted } else { 0.0 };
                     } else if request.decided < began {
                         usage.before += counted;
                     }
