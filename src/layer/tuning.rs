@@ -93,6 +93,10 @@ pub(super) const TOKENS_PER_BYTE: f64 = 0.3;
 /// Initial estimate of tokens per byte of a file whose pages are unknown. A scan has 0.001, and a PDF of text up to 2.
 pub(super) const TOKENS_PER_FILE_BYTE: f64 = 0.05;
 
+/// Until the cost of files without counted pages has been reported, they reserve this multiple of that estimate. Prose
+/// has 0.19 tokens per byte of base64, and CSV 0.45. Workload: a batch of CSV or Word files.
+pub(super) const DENSE_FILE_FACTOR: u64 = 4;
+
 /// Initial estimate of tokens per page of a PDF. Claude charges about 1,600 for a page's image, plus its text.
 pub(super) const TOKENS_PER_PAGE: u64 = 2_000;
 

@@ -236,7 +236,6 @@ pub(super) fn elements(json: &str) -> Option<impl Iterator<Item = &str>> {
 }
 
 /// Returns the name and the JSON of each field, including duplicates. A value that is not an object has none.
-#[cfg(feature = "server")]
 pub(super) fn members(json: &str) -> impl Iterator<Item = (Cow<'_, str>, &str)> {
     let mut tokens = Tokens::new(json);
     let is_object = tokens.next() == Some(Token::Object);

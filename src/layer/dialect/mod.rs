@@ -8,6 +8,7 @@ pub(super) mod conversation;
 mod fields;
 mod form;
 mod image;
+mod inline;
 mod json;
 mod litellm;
 #[cfg(feature = "server")]

@@ -106,7 +106,7 @@ impl Texts {
     /// Sizes a string, an array of token ids, or a non-empty array of either. Returns `None` for any other value.
     fn read(tokens: &mut Tokens<'_>) -> Option<Self> {
         let first = match tokens.next()? {
-            Token::Text(text) => return Some(Self { prompt: Prompt::text(text.length? as u64), count: 1 }),
+            Token::Text(text) => return Some(Self { prompt: Prompt::of_input(text)?, count: 1 }),
             Token::Array => tokens.clone().next()?,
             _ => return None,
         };
@@ -117,7 +117,7 @@ impl Texts {
         let mut all = Self { prompt: Prompt::default(), count: 0 };
         loop {
             match (first, tokens.next()?) {
-                (Token::Text(_), Token::Text(text)) => all.prompt.text += text.length? as u64,
+                (Token::Text(_), Token::Text(text)) => all.prompt = all.prompt.plus(Prompt::of_input(text)?),
                 (Token::Array, Token::Array) => all.prompt.tokens += token_ids(tokens)?,
                 (_, Token::End) if all.count > 0 => return Some(all),
                 _ => return None,

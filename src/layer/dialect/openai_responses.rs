@@ -7,7 +7,7 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 
 use super::fields::Fields;
-use super::json::Text;
+use super::json::{self, Text};
 use super::plain::Saving;
 use super::prompt::Prompt;
 use super::text::TextBytes;
@@ -141,7 +141,19 @@ fn prompt(fields: &Fields<'_>) -> Result<Prompt, BadRequest> {
 
     let searches = request::tools(fields).is_some_and(|tools| tools.searches);
     let written = Prompt::text(request::json_bytes(fields, &JSON_FIELDS).saturating_add(TOKENS_PER_ITEM));
-    Ok(input.plus(Prompt { unseen, searches, ..written }))
+    Ok(input.plus(variables(fields)?).plus(Prompt { unseen, searches, ..written }))
+}
+
+/// Parses the texts, images and files that the upstream inserts into a stored prompt.
+fn variables(fields: &Fields<'_>) -> Result<Prompt, BadRequest> {
+    let mut members = fields.get("prompt").into_iter().flat_map(|prompt| json::members(prompt.get()));
+    let Some((_, variables)) = members.find(|(name, _)| name == "variables") else { return Ok(Prompt::default()) };
+
+    let invalid = || BadRequest::new("prompt", "'prompt' is nested too deeply, or is not valid Unicode");
+    // Each value is read alone, because a variable may have any name, such as `type`.
+    let mut values = json::members(variables).map(|(_, value)| Prompt::parse(value));
+    let sum = values.try_fold(Prompt::default(), |sum, value| Some(sum.plus(value?)));
+    Ok(sum.ok_or_else(invalid)?.all_new())
 }
 
 /// Parses `input`, which is a string or an array of items.

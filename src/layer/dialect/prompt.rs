@@ -8,6 +8,7 @@ use std::borrow::Cow;
 use super::conversation::{self, Conversation, NewSizes, Role};
 use super::fields::Fields;
 use super::image::{Detail, ImageTokens, Images};
+use super::inline::{Data, Evidence, Media};
 use super::json::{Text, Token, Tokens};
 use super::pdf::Pdfs;
 use super::text::{BOOL_BYTES, FLOAT_BYTES, INTEGER_BYTES};
@@ -62,6 +63,17 @@ impl Prompt {
     /// Returns a prompt with this many bytes of text.
     pub fn text(text: u64) -> Self {
         Self { text, ..Self::default() }
+    }
+
+    /// Returns the prompt of an input that is a plain string. LiteLLM takes a data URL there for a file.
+    pub(super) fn of_input(input: Text<'_>) -> Option<Self> {
+        let text = Self::text(input.length? as u64);
+        if input.prefix("data:".len()) != "data:" {
+            return Some(text);
+        }
+
+        let Data { evidence, pdfs } = Data::read(input);
+        Some(if evidence.media().is_some() { Self { pdfs, ..text }.packed(1) } else { text })
     }
 
     /// Returns an upper bound on the prompt's tokens for a model.
@@ -148,6 +160,18 @@ impl Prompt {
         Self { text: 0, files: self.files.saturating_add(self.text.div_ceil(bytes_per_token)), ..self }
     }
 
+    /// Reclassifies all of it as data of this kind.
+    fn of_media(self, media: Media) -> Self {
+        match media {
+            Media::Image => Self { images: Images::one(Detail::Auto), ..Self::default() },
+            // Parts of it may already count as files.
+            Media::Audio => Self::text(self.packed(1).files).packed(AUDIO_BYTES_PER_TOKEN),
+            // A video has no upper bound, whether it is inline or referenced.
+            Media::Video => self.packed(1).with_unseen(),
+            Media::File => self.packed(1),
+        }
+    }
+
     fn with_unseen(self) -> Self {
         Self { unseen: self.unseen.max(1), ..self }
     }
@@ -165,64 +189,45 @@ struct Part<'a> {
     refers: bool,
     has_url: bool,
     has_uri: bool,
-    has_mime_type: bool,
     /// See [`Parsed::syntax`].
     syntax: u64,
     /// An image's `detail`, which may be next to the image or next to its URL.
     detail: Option<Detail>,
-    /// The kind of data in the object, if it can be Gemini's `inlineData` or one of Bedrock's media blocks.
-    media: Option<Media>,
-}
-
-#[derive(Clone, Copy)]
-enum Media {
-    Image,
-    Audio,
-    Video,
-    File,
-}
-
-impl Media {
-    /// Reads a MIME type, or the name of a block.
-    fn of(name: &str) -> Self {
-        match name.split('/').next() {
-            Some("image") => Self::Image,
-            Some("audio") => Self::Audio,
-            Some("video") => Self::Video,
-            _ => Self::File,
-        }
-    }
-
-    /// Reclassifies data that was counted as text.
-    fn size(self, data: Prompt) -> Prompt {
-        match self {
-            Self::Image => Prompt { images: Images::one(Detail::Auto), ..Prompt::default() },
-            Self::Audio => data.packed(AUDIO_BYTES_PER_TOKEN),
-            Self::Video => data.packed(1).with_unseen(),
-            Self::File => data.packed(1),
-        }
-    }
+    /// Whether the object has a MIME type or a `source`, as Gemini's `inlineData` and Bedrock's media blocks do.
+    is_media_block: bool,
+    /// Whether one of its own [`PAYLOAD`] fields is a string.
+    has_data: bool,
+    evidence: Evidence,
 }
 
 impl<'a> Part<'a> {
     /// Adds one field of the object, and notes what it says about the kind of content.
     fn add(&mut self, name: &str, value: Parsed<'a>) {
-        let Parsed { mut prompt, word, detail, media, mut syntax, .. } = value;
+        let Parsed { mut prompt, word, detail, is_media_block, evidence, mut syntax, .. } = value;
+        if let Some(word) = word {
+            prompt.pdfs = self.add_string(name, word);
+        }
+
         match name {
             // In tool arguments, `type` may be any JSON value.
             "type" => self.kind = word.map(Text::word).unwrap_or_default(),
             "role" => self.role = word.map(|word| Role::named(&word.word())),
             "detail" => self.detail = word.and_then(|word| Detail::of(&word.word())).or(self.detail),
-            "image_url" => self.detail = self.detail.or(detail),
-            "mimeType" | "mime_type" => self.media = word.map(|word| Media::of(&word.prefix("image/".len()))),
-            "source" => self.media = Some(Media::File),
+            "image_url" => {
+                self.detail = self.detail.or(detail);
+                self.evidence = evidence.plus(self.evidence);
+            }
+            "source" => {
+                self.is_media_block = true;
+                self.evidence = evidence.plus(self.evidence);
+            }
+            "mimeType" | "mime_type" => self.is_media_block = word.is_some(),
             // A value without any text, such as `null`, is no marker.
             "cache_control" => prompt.has_cache_marker = prompt.text > 0,
-            "data" | "file_data" | "bytes" | "url" if word.is_some() => {
-                prompt.pdfs = word.map(Pdfs::in_text).unwrap_or_default()
+            "inlineData" | "inline_data" if is_media_block => {
+                prompt = prompt.of_media(evidence.media().unwrap_or(Media::File));
             }
-            "inlineData" | "inline_data" => prompt = media.map_or(prompt, |media| media.size(prompt)),
-            "image" | "audio" | "video" | "document" if media.is_some() => prompt = Media::of(name).size(prompt),
+            "image" | "audio" | "video" | "document" if is_media_block => prompt = prompt.of_media(Media::of(name)),
             _ if TOOL_JSON.contains(&name) => {
                 prompt = prompt.plus(Prompt::text(syntax));
                 syntax = 0;
@@ -234,11 +239,23 @@ impl<'a> Part<'a> {
         self.add_prompt(name, Prompt { is_compacted: prompt.is_compacted && name == "content", ..prompt });
     }
 
+    /// Notes what a string says about the object's data, and returns its pages if it is a PDF.
+    fn add_string(&mut self, name: &str, string: Text<'a>) -> Pdfs {
+        if MIME_TYPES.contains(&name) {
+            self.evidence = self.evidence.plus(Evidence::of_mime_type(string));
+        } else if PAYLOAD.contains(&name) || name == "file_data" {
+            let Data { evidence, pdfs } = Data::read(string);
+            self.evidence = self.evidence.plus(evidence);
+            self.has_data = true;
+            return pdfs;
+        }
+        Pdfs::default()
+    }
+
     fn add_prompt(&mut self, name: &str, value: Prompt) {
         self.refers |= matches!(name, "file_id" | "file_url" | "fileUri" | "file_uri" | "s3Location");
         self.has_url |= name == "url";
         self.has_uri |= name == "uri";
-        self.has_mime_type |= name == "mime_type";
 
         if PAYLOAD.contains(&name) {
             self.payload = self.payload.plus(value);
@@ -251,22 +268,27 @@ impl<'a> Part<'a> {
 
     /// Returns the size of the whole object, now that its `type` shows what the payload is.
     fn prompt(self) -> Prompt {
+        let Evidence { is_inline, is_link, .. } = self.evidence;
         let payload = match &*self.kind {
-            // LiteLLM and some gateways accept a PDF in the place of an image.
-            "image_url" if self.payload.pdfs.pages > 0 => self.payload.packed(1),
-            "image_url" | "input_image" | "image" | "computer_screenshot" => {
-                Prompt { images: Images::one(self.detail.unwrap_or_default()), ..Prompt::default() }
-            }
+            "image_url" | "input_image" | "image" | "computer_screenshot" => match self.evidence.media() {
+                None | Some(Media::Image) => {
+                    Prompt { images: Images::one(self.detail.unwrap_or_default()), ..Prompt::default() }
+                }
+                Some(_) if is_link => self.payload.with_unseen(),
+                Some(media) => self.payload.of_media(media),
+            },
             // These two are parts of Gemini's Interactions API.
-            "audio" | "document" if self.has_uri => self.payload.with_unseen(),
-            "document" if self.has_mime_type => self.payload.packed(1),
-            // Parts of the payload may already count as files. All of its bytes count as audio.
-            "input_audio" | "audio" => Prompt::text(self.payload.packed(1).files).packed(AUDIO_BYTES_PER_TOKEN),
+            "audio" | "document" if self.has_uri && !is_inline => self.payload.with_unseen(),
+            "file" | "media" | "document_url" if is_link => self.payload.with_unseen(),
+            // This one is LangChain's.
+            "media" if self.has_data => self.payload.of_media(self.evidence.media().unwrap_or(Media::File)),
+            "document" | "file" if self.has_data && !self.refers => self.payload.packed(1),
+            "input_audio" | "audio" => self.payload.of_media(Media::Audio),
             "base64" | "redacted_thinking" | "audio_url" => self.payload.packed(1),
-            // A video has no upper bound, whether it is inline or referenced.
-            "video_url" | "video" | "item_reference" => self.payload.packed(1).with_unseen(),
+            "video_url" | "input_video" | "video" | "item_reference" => self.payload.of_media(Media::Video),
             "image_generation_call" => return self.payload.plus(self.others).packed(1),
             "compaction" => return Prompt { is_compacted: true, ..self.payload.plus(self.others) },
+            _ if is_inline => self.payload.packed(1),
             // This is a document's `source`. An image's `source` is covered by the image case above.
             "url" if self.has_url => self.payload.with_unseen(),
             _ if self.refers => Prompt { unseen: self.payload.unseen.saturating_add(1), ..self.payload },
@@ -278,11 +300,34 @@ impl<'a> Part<'a> {
 }
 
 /// Fields that hold the image, audio or file of a part with such a type.
-const PAYLOAD: [&str; 10] =
-    ["image_url", "source", "url", "data", "input_audio", "audio", "audio_url", "file_id", "file_url", "video_url"];
+const PAYLOAD: [&str; 19] = [
+    "audio",
+    "audio_url",
+    "base64",
+    "bytes",
+    "data",
+    "document_url",
+    "file",
+    "fileUri",
+    "file_id",
+    "file_uri",
+    "file_url",
+    "image_url",
+    "input_audio",
+    "input_video",
+    "source",
+    "uri",
+    "url",
+    "video_base64",
+    "video_url",
+];
+
+/// The fields that can hold the MIME type of that data. LiteLLM prefers them to the type in a data URL.
+const MIME_TYPES: [&str; 5] = ["content_type", "format", "media_type", "mimeType", "mime_type"];
 
 /// The fields that hold a file or encrypted reasoning, whatever the part's type.
-const PACKED: [&str; 8] = [
+const PACKED: [&str; 9] = [
+    "base64String",
     "bytesBase64Encoded",
     "file_data",
     "encrypted_content",
@@ -355,7 +400,9 @@ struct Parsed<'a> {
     word: Option<Text<'a>>,
     /// The `detail` field, if the value is an image object.
     detail: Option<Detail>,
-    media: Option<Media>,
+    /// See [`Part::is_media_block`].
+    is_media_block: bool,
+    evidence: Evidence,
     /// The author, if the value is a message.
     role: Role,
     /// The bytes of keys, nulls and punctuation, which `prompt` leaves out.
@@ -402,9 +449,9 @@ impl<'a> Parsed<'a> {
                     part.add(&name.word(), Self::read(tokens.next()?, tokens, depth + 1)?);
                 }
 
-                let Part { detail, media, syntax, .. } = part;
+                let Part { detail, is_media_block, evidence, syntax, .. } = part;
                 let role = part.role.unwrap_or_else(|| Role::of_type(&part.kind));
-                Self { detail, media, role, syntax, prompt: part.prompt(), word: None }
+                Self { detail, is_media_block, evidence, role, syntax, prompt: part.prompt(), word: None }
             }
         })
     }

@@ -81,7 +81,7 @@ impl Prompts {
 
     /// Declares that the file of [`Prompts::ending_with`] is a PDF with this many pages, for simulated requests.
     pub fn with_pages(mut self, pages: u64) -> Self {
-        self.pdfs = Pdfs { pages, bytes: self.sizes.of[Kind::Files as usize] };
+        self.pdfs = Pdfs { pages, unused_pages: 0, bytes: self.sizes.of[Kind::Files as usize] };
         self.new[Kind::Files as usize] = u32::try_from(self.pdfs.size_of_files(0)).unwrap_or(u32::MAX);
         Self { bytes: self.bytes.saturating_add(self.pdfs.allowance(self.image_tokens)), ..self }
     }

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a prompt teaches only the ratio of its largest part, so cached conversations never make a document cheap.
 
-use crate::layer::tuning::{GUESSED_INPUT_DIVISOR, HISTORY, MIN_HISTORY};
+use crate::layer::tuning::{DENSE_FILE_FACTOR, GUESSED_INPUT_DIVISOR, HISTORY, MIN_HISTORY};
 
 /// The weight that a moving average keeps with each new sample.
 const KEPT: f64 = 1.0 - 1.0 / MIN_HISTORY as f64;
@@ -164,7 +164,10 @@ impl PromptHistory {
 
     /// Returns the expected charge for the new files, before [`Self::most_for_files`] applies.
     pub(super) fn of_new_files(&self, parts: PromptParts) -> u64 {
-        self.new_files[usize::from(parts.has_pages)].of(parts.new_files).unwrap_or(parts.new_files)
+        // Beside more text, the bytes are usually encrypted reasoning, whose cost is never learned.
+        let factor = if parts.is_mostly_files() && !parts.has_pages { DENSE_FILE_FACTOR } else { 1 };
+        let learned = self.new_files[usize::from(parts.has_pages)].of(parts.new_files);
+        learned.unwrap_or(parts.new_files.saturating_mul(factor))
     }
 
     /// Returns the most that a prompt's files reserve of a limit. Providers' prices for a page differ tenfold, and a

@@ -112,10 +112,20 @@ fn groups() -> [Vec<Row>; 9] {
         rows.iter().zip([false, true].into_iter().cycle()).map(|(row, is_twin)| Row { is_twin, ..*row }).collect()
     };
     let batches = batches.into_iter().map(queued).collect();
-    let documents =
-        [DOCUMENTS, DOCUMENTS_AFTER_AGENTS, SYSTEM_DOCUMENTS, SHORT_PDFS, TEXT_PDFS, DENSE_FILES, SCANS, LONG_PDFS]
-            .map(|it| of_a_deployment_and_a_team("anthropic", it))
-            .concat();
+    let documents = [
+        DOCUMENTS,
+        DOCUMENTS_AFTER_AGENTS,
+        SYSTEM_DOCUMENTS,
+        SHORT_PDFS,
+        TEXT_PDFS,
+        CSV_FILES,
+        WORD_FILES,
+        DENSE_FILES,
+        SCANS,
+        LONG_PDFS,
+    ]
+    .map(|it| of_a_deployment_and_a_team("anthropic", it))
+    .concat();
     [
         fitting,
         overloads,
@@ -182,9 +192,9 @@ fn traffic_that_fits_is_served() {
 #[test]
 #[ignore = "study: minutes of simulated load"]
 fn documents_and_long_pdfs_stay_near_a_limit() {
-    for (workload, most) in
-        [(DOCUMENTS, 1.5), (DOCUMENTS_AFTER_AGENTS, 1.5), (SYSTEM_DOCUMENTS, 1.5), (LONG_PDFS, 3.0), (TEXT_PDFS, 3.0)]
-    {
+    let texts = [DOCUMENTS, DOCUMENTS_AFTER_AGENTS, SYSTEM_DOCUMENTS].map(|workload| (workload, 1.5));
+    let files = [LONG_PDFS, TEXT_PDFS, CSV_FILES, WORD_FILES].map(|workload| (workload, 3.0));
+    for (workload, most) in texts.into_iter().chain(files) {
         for row in ["anthropic", "openai"].map(|it| of_a_deployment_and_a_team(it, workload)).concat() {
             let score = row.run(Reserve::Auto, SEEDS[0]);
             println!("{}, {}: {score:?}", workload.name, row.setup());

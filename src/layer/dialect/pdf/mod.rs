@@ -3,6 +3,7 @@
 //! Invariant: the file is read once, in small pieces, so the work is linear in its size and the memory is constant.
 
 mod object_stream;
+mod page_tree;
 mod scanner;
 #[cfg(test)]
 mod tests;
@@ -15,13 +16,7 @@ use self::object_stream::{Budget, ObjectStream};
 use self::scanner::Scanner;
 use super::image::ImageTokens;
 use super::json::Text;
-use crate::layer::tuning::{TOKENS_PER_FILE_BYTE, TOKENS_PER_PAGE};
-
-/// `%PDF` and half of the next byte, in base64.
-const SIGNATURE: &str = "JVBERi";
-
-/// The longest header of a data URL that is skipped, such as `data:application/pdf;base64,`.
-const MAX_HEADER: usize = 256;
+use crate::layer::tuning::{DENSE_FILE_FACTOR, TOKENS_PER_FILE_BYTE, TOKENS_PER_PAGE};
 
 /// The characters of base64 that are decoded at a time. It is a multiple of four.
 const PIECE: usize = 4 << 10;
@@ -32,29 +27,34 @@ const PAGE_SIZE: u64 = (TOKENS_PER_PAGE as f64 / TOKENS_PER_FILE_BYTE) as u64;
 /// The PDFs of a prompt whose pages have been counted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::layer) struct Pdfs {
+    /// Their page objects, on which the upper bound rests.
     pub(in crate::layer) pages: u64,
+    /// The page objects beyond the number that the page trees claim. Estimates leave them out.
+    #[serde(default)]
+    pub(in crate::layer) unused_pages: u64,
     /// The length of their base64.
     pub(in crate::layer) bytes: u64,
 }
 
 impl Pdfs {
-    /// Counts the pages in a JSON string. The result is empty unless the string is a PDF in which some are found.
-    pub(super) fn in_text(text: Text<'_>) -> Self {
-        let start = text.prefix(MAX_HEADER + SIGNATURE.len());
-        let header = if start.starts_with("data:") { start.find(',').map_or(0, |comma| comma + 1) } else { 0 };
-        if !start[header..].starts_with(SIGNATURE) {
+    /// Counts the pages of a PDF whose base64 follows a header of this many bytes. The result is empty if none are found.
+    pub(super) fn count(text: Text<'_>, header: usize) -> Self {
+        let bytes = text.length.unwrap_or(0);
+        let Scanner { pages, tree, .. } = scan(text, header, Budget::for_file(bytes));
+        if pages == 0 {
             return Self::default();
         }
 
-        let bytes = text.length.unwrap_or(0);
-        match count_pages(text, header, Budget::for_file(bytes)) {
-            0 => Self::default(),
-            pages => Self { pages, bytes: bytes as u64 },
-        }
+        let unused_pages = if tree.count() == 0 { 0 } else { pages.saturating_sub(tree.count()) };
+        Self { pages, unused_pages, bytes: bytes as u64 }
     }
 
     pub(super) const fn plus(self, other: Self) -> Self {
-        Self { pages: self.pages.saturating_add(other.pages), bytes: self.bytes.saturating_add(other.bytes) }
+        Self {
+            pages: self.pages.saturating_add(other.pages),
+            unused_pages: self.unused_pages.saturating_add(other.unused_pages),
+            bytes: self.bytes.saturating_add(other.bytes),
+        }
     }
 
     /// Returns what the pages add to the prompt's upper bound.
@@ -64,18 +64,22 @@ impl Pdfs {
 
     /// Returns the size from which files of this many bytes are estimated. These PDFs count by their pages instead.
     pub(in crate::layer) const fn size_of_files(self, bytes: u64) -> u64 {
-        bytes.saturating_sub(self.bytes).saturating_add(self.pages.saturating_mul(PAGE_SIZE))
+        bytes.saturating_sub(self.bytes).saturating_add(self.size_of_pages())
     }
 
-    /// Returns whether pages make up most of that size.
+    /// Returns whether pages probably cost more than the other files, even if those are dense.
     pub(in crate::layer) const fn are_most_of(self, bytes: u64) -> bool {
-        self.pages.saturating_mul(PAGE_SIZE) > bytes.saturating_sub(self.bytes)
+        self.size_of_pages() > bytes.saturating_sub(self.bytes).saturating_mul(DENSE_FILE_FACTOR)
+    }
+
+    const fn size_of_pages(self) -> u64 {
+        self.pages.saturating_sub(self.unused_pages).saturating_mul(PAGE_SIZE)
     }
 }
 
-/// Decodes the base64 after a header of `skip` bytes, up to the first invalid piece, and counts its page objects.
-fn count_pages(text: Text<'_>, mut skip: usize, budget: Budget) -> u64 {
-    let mut counter = PageCounter { budget, scanner: Scanner::default(), stream: None, compressed_pages: 0 };
+/// Decodes and searches the base64 after a header of `skip` bytes, up to the first invalid piece.
+fn scan(text: Text<'_>, mut skip: usize, budget: Budget) -> Scanner {
+    let mut counter = PageCounter { budget, scanner: Scanner::default(), stream: None };
     let mut piece = Vec::with_capacity(PIECE);
     for part in text.parts() {
         let skipped = skip.min(part.len());
@@ -87,13 +91,13 @@ fn count_pages(text: Text<'_>, mut skip: usize, budget: Budget) -> u64 {
             piece.extend(taken.iter().map(standard_character));
             rest = left;
             if piece.len() == PIECE && !counter.decode(&mut piece) {
-                return counter.pages();
+                return counter.finish();
             }
         }
     }
 
     counter.decode(&mut piece);
-    counter.pages()
+    counter.finish()
 }
 
 /// Translates the URL-safe alphabet, which Google's SDKs send.
@@ -111,8 +115,6 @@ struct PageCounter {
     scanner: Scanner,
     /// The object stream that is being inflated.
     stream: Option<ObjectStream>,
-    /// The pages in the object streams that have ended.
-    compressed_pages: u64,
 }
 
 impl PageCounter {
@@ -130,8 +132,7 @@ impl PageCounter {
         while !bytes.is_empty() {
             if let Some(stream) = &mut self.stream {
                 let Some(rest) = stream.read(bytes, &mut self.budget) else { return };
-                self.compressed_pages += stream.pages();
-                self.stream = None;
+                self.end_stream();
                 bytes = rest;
             } else {
                 let Some(rest) = self.scanner.read_until_object_stream(bytes) else { return };
@@ -141,7 +142,14 @@ impl PageCounter {
         }
     }
 
-    fn pages(&self) -> u64 {
-        self.scanner.pages + self.compressed_pages + self.stream.as_ref().map_or(0, ObjectStream::pages)
+    fn end_stream(&mut self) {
+        if let Some(stream) = self.stream.take() {
+            stream.finish(&mut self.scanner);
+        }
+    }
+
+    fn finish(mut self) -> Scanner {
+        self.end_stream();
+        self.scanner
     }
 }

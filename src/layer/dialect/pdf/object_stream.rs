@@ -87,7 +87,9 @@ impl ObjectStream {
         }
     }
 
-    pub(super) const fn pages(&self) -> u64 {
-        self.scanner.pages
+    /// Adds what this stream contained to the scanner of the file.
+    pub(super) fn finish(self, file: &mut Scanner) {
+        file.pages += self.scanner.pages;
+        file.tree.add_root(self.scanner.tree.count());
     }
 }

@@ -8,11 +8,21 @@ use flate2::write::ZlibEncoder;
 
 use super::*;
 use crate::layer::dialect::Prompt;
+use crate::layer::dialect::inline::Data;
 
 const PAGE: &str = "<</Type/Page/Parent 2 0 R>>";
 
+fn pdfs_in(json: &str) -> Pdfs {
+    Data::read(Text::of(json).unwrap()).pdfs
+}
+
 fn pages_in(json: &str) -> u64 {
-    Pdfs::in_text(Text::of(json).unwrap()).pages
+    pdfs_in(json).pages
+}
+
+/// Returns the pages by which a file is estimated.
+fn used_pages(file: &[u8]) -> u64 {
+    pdfs_in(&format!(r#""{}""#, STANDARD.encode(file))).size_of_pages() / PAGE_SIZE
 }
 
 fn pages(file: &[u8]) -> u64 {
@@ -60,7 +70,8 @@ fn real_files_are_counted_in_every_usual_encoding() {
             URL_SAFE_NO_PAD.encode(&file),
             standard.clone(),
         ] {
-            assert_eq!(pages_in(&format!(r#""{text}""#)), expected, "{name}: {}", &text[..80]);
+            let pdfs = pdfs_in(&format!(r#""{text}""#));
+            assert_eq!(pdfs.size_of_pages() / PAGE_SIZE, expected, "{name}: {}", &text[..80]);
         }
     }
 }
@@ -112,21 +123,32 @@ fn empty_blocks_spend_the_budget() {
 }
 
 #[test]
-fn pages_add_to_the_bound_in_every_api() {
-    let data = STANDARD.encode(plain(&PAGE.repeat(10)));
-    let url = format!("data:application/pdf;base64,{data}");
-    for part in [
-        format!(r#"{{"type":"file","file":{{"file_data":"{url}"}}}}"#),
-        format!(r#"{{"type":"input_file","file_data":"{url}"}}"#),
-        format!(r#"{{"type":"image_url","image_url":{{"url":"{url}"}}}}"#),
-        format!(r#"{{"type":"document","source":{{"type":"base64","data":"{data}"}}}}"#),
-        format!(r#"{{"type":"document","mime_type":"application/pdf","data":"{data}"}}"#),
-        format!(r#"{{"inlineData":{{"mimeType":"application/pdf","data":"{data}"}}}}"#),
-        format!(r#"{{"document":{{"format":"pdf","source":{{"bytes":"{data}"}}}}}}"#),
+fn estimate_follows_the_latest_root_of_the_page_tree() {
+    let trailer = "trailer <</Root 1 0 R>>";
+    for (tree, expected) in [
+        ("<</Type/Pages/Count 2/Kids[4 0 R 7 0 R]>>", 2),
+        ("<< /Count\n2\n/Resources <</Font <</F1 3 0 R>> /Count 1>> /Id <ab> /Type /Pages /Id <cd>>>", 2),
+        ("<</Type/Pages/Count 2>> <</Type/Pages/Count 5/Parent 9 0 R>>", 2),
+        ("<</Type/Pages/Count 3>> <</Type/Pages/Count 2>>", 3),
+        (&format!("<</Type/Pages/Count 10>> {trailer} <</Type/Pages/Count 2>> {trailer} {trailer}"), 2),
+        (&format!("{} <</Type/Pages/Count 2>>", "<<>><<".repeat(20)), 2),
+        // These say nothing about the pages, or claim more than the file has.
+        ("<</Type/Outlines/Count 2>> <</Type/Pages>>", 10),
+        ("<</Type/Pages/Count 2 0 R>>", 10),
+        ("<</Type/Pages/Count -2>>", 10),
+        ("<</Type/Pages/Count 99999999999999999999999>>", 10),
     ] {
-        let prompt = Prompt::parse(&part).unwrap();
-        let for_pages = |model| (prompt.bound(model) - data.len() as u64) / 100 * 100;
-        assert_eq!(["unknown", "gpt-4o", "claude-x"].map(for_pages), [30_000, 30_000, 47_800], "{part}");
-        assert!(prompt.text < 40, "{part}");
+        let objects = format!("{} {tree}", PAGE.repeat(10));
+        assert_eq!(used_pages(&plain(&objects)), expected, "{tree}");
+        let compressed = [plain(&" ".repeat(1_000)), object_stream(&deflate(&objects))].concat();
+        assert_eq!(used_pages(&compressed), expected, "{tree}");
     }
+}
+
+#[test]
+fn bound_counts_the_pages_that_the_tree_leaves_out() {
+    let data = STANDARD.encode(plain(&format!("<</Type/Pages/Count 1>> {}", PAGE.repeat(10))));
+    let prompt = Prompt::parse(&format!(r#"{{"file_data":"{data}"}}"#)).unwrap();
+    let for_pages = |model| prompt.bound(model) - data.len() as u64;
+    assert_eq!(["unknown", "gpt-4o", "claude-x"].map(for_pages), [30_000, 30_000, 47_840]);
 }

@@ -2,6 +2,8 @@
 
 #[cfg(feature = "server")]
 mod conversation;
+#[cfg(feature = "server")]
+mod files;
 mod memory;
 
 use proptest::prelude::*;

@@ -1,0 +1,123 @@
+//! What kind of data a part of a prompt carries.
+//!
+//! A part's `type` does not settle that, because LiteLLM and other gateways accept any file in the place of an image. A
+//! PDF is known by its first bytes. For other data, a MIME type beside it counts, and then the type in its data URL.
+
+use super::json::Text;
+use super::pdf::Pdfs;
+
+/// The longest header of a data URL that is recognised, such as `data:application/pdf;base64,`.
+const MAX_HEADER: usize = 256;
+
+/// The characters of base64 that a signature needs.
+const SIGNATURE_LENGTH: usize = 16;
+
+/// `%PDF` and half of the next byte, in base64.
+const PDF_SIGNATURE: &str = "JVBERi";
+
+/// The first bytes of PNG, JPEG and GIF, in base64.
+const IMAGE_SIGNATURES: [&str; 4] = ["iVBORw0KGg", "/9j/", "_9j_", "R0lGOD"];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Media {
+    Image,
+    Audio,
+    Video,
+    File,
+}
+
+impl Media {
+    /// Reads a MIME type, or the name of one of Bedrock's blocks.
+    pub(super) fn of(name: &str) -> Self {
+        let kind = name.split('/').next().unwrap_or_default().trim();
+        let known = [("image", Self::Image), ("audio", Self::Audio), ("video", Self::Video)];
+        known.into_iter().find(|(known, _)| kind.eq_ignore_ascii_case(known)).map_or(Self::File, |(_, media)| media)
+    }
+
+    /// Like [`Media::of`], but returns `None` for the MIME type of unknown data, and for a format such as `png`.
+    fn of_mime_type(name: &str) -> Option<Self> {
+        (name.contains('/') && !is_unknown_type(name)).then(|| Self::of(name))
+    }
+}
+
+/// What the fields of a part say about its data.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Evidence {
+    is_pdf: bool,
+    by_field: Option<Media>,
+    by_data_url: Option<Media>,
+    /// Whether the data is certainly in the request: it is a data URL, or a PDF in base64.
+    pub(super) is_inline: bool,
+    /// Whether the part has an address from which the upstream fetches the data.
+    pub(super) is_link: bool,
+}
+
+/// A string in a field that can hold a file.
+pub(super) struct Data {
+    pub(super) evidence: Evidence,
+    pub(super) pdfs: Pdfs,
+}
+
+impl Data {
+    pub(super) fn read(text: Text<'_>) -> Self {
+        let start = text.prefix(MAX_HEADER + SIGNATURE_LENGTH);
+        let header = data_url_header(&start);
+        let header_length = header.map_or(0, str::len);
+        let content = &start[header_length..];
+
+        let is_pdf = content.starts_with(PDF_SIGNATURE);
+        let by_data_url = match header.and_then(|header| header.split([':', ';', ',']).nth(1)) {
+            Some(name) if is_unknown_type(name) => Some(if is_image(content) { Media::Image } else { Media::File }),
+            name => name.and_then(Media::of_mime_type),
+        };
+        let evidence = Evidence {
+            is_pdf,
+            by_field: None,
+            by_data_url,
+            is_inline: is_pdf || header.is_some(),
+            is_link: header.is_none() && start.contains("://"),
+        };
+
+        let pdfs = if is_pdf { Pdfs::count(text, header_length) } else { Pdfs::default() };
+        Self { evidence, pdfs }
+    }
+}
+
+impl Evidence {
+    /// Reads a field that may hold a MIME type.
+    pub(super) fn of_mime_type(text: Text<'_>) -> Self {
+        Self { by_field: Media::of_mime_type(&text.prefix(MAX_HEADER)), ..Self::default() }
+    }
+
+    pub(super) fn plus(self, other: Self) -> Self {
+        Self {
+            is_pdf: self.is_pdf | other.is_pdf,
+            by_field: self.by_field.or(other.by_field),
+            by_data_url: self.by_data_url.or(other.by_data_url),
+            is_inline: self.is_inline | other.is_inline,
+            is_link: self.is_link | other.is_link,
+        }
+    }
+
+    pub(super) fn media(self) -> Option<Media> {
+        if self.is_pdf { Some(Media::File) } else { self.by_field.or(self.by_data_url) }
+    }
+}
+
+/// Returns the start of a data URL, up to and including its comma.
+fn data_url_header(start: &str) -> Option<&str> {
+    let scheme = start.trim_start().get(.."data:".len())?;
+    let header = &start[..=start.find(',')?];
+    // A log of server-sent events begins with `data:` too.
+    (scheme.eq_ignore_ascii_case("data:") && !header.contains(['{', '\n'])).then_some(header)
+}
+
+fn is_unknown_type(name: &str) -> bool {
+    name.ends_with("/octet-stream")
+}
+
+fn is_image(base64: &str) -> bool {
+    // WebP is a RIFF file, like WAV. Its bytes 9 to 11 are `EBP`.
+    let is_webp = base64.starts_with("UklGR") && base64.get(12..16) == Some("RUJQ");
+    is_webp || IMAGE_SIGNATURES.iter().any(|signature| base64.starts_with(signature))
+}
