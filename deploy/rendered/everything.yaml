@@ -319,6 +319,14 @@ spec:
   groups:
   - name: quotum
     rules:
+    - alert: QuotumAllPodsDown
+      annotations:
+        description: All pods are down or unready, or Prometheus cannot scrape them. The alert ends an hour after the last scrape, even if they are still down. See docs/alerts.md, QuotumAllPodsDown.
+        summary: No pod in {{ $labels.namespace }} is ready
+      expr: count by (namespace) (max_over_time(quotum_ready[1h])) unless on (namespace) quotum_ready == 1
+      for: 2m
+      labels:
+        severity: critical
     - alert: QuotumPartitioned
       annotations:
         description: The quota of those peers is unused, unless quotum_pods_reclaimed counts them. A removed pod is confirmed dead within absent_for (5 min), so suspect a network partition, a hung pod or a lost node. Run quotum status on both sides. See docs/alerts.md, QuotumPartitioned.
@@ -486,6 +494,14 @@ spec:
         description: The upstream returns 5xx, times out, is unreachable or rejects the API key. The dashboard's Upstreams panel shows which. See docs/alerts.md, QuotumUpstreamFailing.
         summary: More than half of the requests to the upstream of {{ $labels.deployment }} fail
       expr: sum by (namespace, deployment) (rate(quotum_upstream_responses_total{outcome=~"denied|server_error|unusable|timeout|cut|unreachable"}[5m])) > (0.5 * sum by (namespace, deployment) (rate(quotum_upstream_responses_total[5m]))) > 0.01
+      for: 5m
+      labels:
+        severity: warning
+    - alert: QuotumUpstreamRejecting
+      annotations:
+        description: It returns client errors such as 400 or 404. The provider may have retired the model, or the upstream's URL is wrong. See docs/alerts.md, QuotumUpstreamRejecting.
+        summary: The upstream of {{ $labels.deployment }} rejects over 95% of the requests
+      expr: sum by (namespace, deployment) (rate(quotum_upstream_responses_total{outcome="client_error"}[5m])) > (0.95 * sum by (namespace, deployment) (rate(quotum_upstream_responses_total[5m]))) > 0.01
       for: 5m
       labels:
         severity: warning

@@ -145,7 +145,33 @@ tests:
       - { expr: 'ALERTS{alertstate="firing",severity="critical"}', eval_time: 5m, exp_samples: [] }
       - expr: count by (alertname) (ALERTS{alertstate="firing",severity="critical"})
         eval_time: 8m
-        exp_samples: [{ labels: '{alertname="QuotumBlockedPodsFail"}', value: 1 }]
+        exp_samples:
+          - { labels: '{alertname="QuotumBlockedPodsFail"}', value: 1 }
+          - { labels: '{alertname="QuotumAllPodsDown"}', value: 1 }
+
+  - name: a namespace without a ready pod is critical, but not a rollout or a short restart of all pods
+    interval: 15s
+    input_series:
+      - { series: 'quotum_ready{namespace="dead",pod="a"}', values: "1x20 stale" }
+      - { series: 'quotum_ready{namespace="dead",pod="b"}', values: "1x20 stale" }
+      - { series: 'quotum_ready{namespace="unready",pod="a"}', values: "1x20 0x59 1x200" }
+      - { series: 'quotum_ready{namespace="rollout",pod="old"}', values: "1x20 stale" }
+      - { series: 'quotum_ready{namespace="rollout",pod="new"}', values: "_x16 0 0 1x262" }
+      - { series: 'quotum_ready{namespace="rollout",pod="stuck"}', values: "0x280" }
+      - { series: 'quotum_ready{namespace="restart",pod="old"}', values: "1x20 stale" }
+      - { series: 'quotum_ready{namespace="restart",pod="new"}', values: "_x28 1x252" }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertstate="firing"}', eval_time: 6m45s, exp_samples: [] }
+      - expr: count by (alertname, namespace, severity) (ALERTS{alertstate="firing"})
+        eval_time: 7m30s
+        exp_samples:
+          - { labels: '{alertname="QuotumAllPodsDown", namespace="dead", severity="critical"}', value: 1 }
+          - { labels: '{alertname="QuotumAllPodsDown", namespace="unready", severity="critical"}', value: 1 }
+      - expr: count by (alertname, namespace) (ALERTS{alertstate="firing"})
+        eval_time: 64m
+        exp_samples: [{ labels: '{alertname="QuotumAllPodsDown", namespace="dead"}', value: 1 }]
+      # A fleet that was removed on purpose does not fire forever.
+      - { expr: 'ALERTS{alertstate="firing"}', eval_time: 66m, exp_samples: [] }
 
   - name: rejections below a limit are reported at the next scrape, unless they are very few
     interval: 15s
@@ -299,6 +325,28 @@ tests:
         exp_samples:
           - { labels: '{alertname="QuotumUpstreamFailing", deployment="down"}', value: 1 }
           - { labels: '{alertname="QuotumUpstreamFailing", deployment="gone"}', value: 1 }
+
+  - name: an upstream that rejects every request, but not a client's mistakes
+    interval: 15s
+    input_series:
+      # The model is retired after five minutes.
+      - { series: 'quotum_upstream_responses_total{namespace="prod",pod="a",deployment="retired",outcome="ok"}', values: "0+15x20 300x60" }
+      - { series: 'quotum_upstream_responses_total{namespace="prod",pod="a",deployment="retired",outcome="client_error"}', values: "_x21 15+15x60" }
+      # The URL was always wrong, so there is no series of successes.
+      - { series: 'quotum_upstream_responses_total{namespace="prod",pod="a",deployment="wrong",outcome="client_error"}', values: "_x20 1+1x60" }
+      # 90% of the requests are invalid, and all of those reach one pod.
+      - { series: 'quotum_upstream_responses_total{namespace="prod",pod="a",deployment="mostly",outcome="client_error"}', values: "0+90x80" }
+      - { series: 'quotum_upstream_responses_total{namespace="prod",pod="b",deployment="mostly",outcome="ok"}', values: "0+10x80" }
+      # Otherwise idle deployments get one burst of invalid requests, or one such request every four minutes.
+      - { series: 'quotum_upstream_responses_total{namespace="prod",pod="a",deployment="burst",outcome="client_error"}', values: "0x20 50x60" }
+      - { series: 'quotum_upstream_responses_total{namespace="prod",pod="a",deployment="rare",outcome="client_error"}', values: "1x15 2x15 3x15 4x15 5x15" }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertstate="firing"}', eval_time: 9m, exp_samples: [] }
+      - expr: count by (alertname, deployment) (max_over_time(ALERTS{alertstate="firing"}[18m]))
+        eval_time: 18m
+        exp_samples:
+          - { labels: '{alertname="QuotumUpstreamRejecting", deployment="retired"}', value: 1 }
+          - { labels: '{alertname="QuotumUpstreamRejecting", deployment="wrong"}', value: 1 }
 
   - name: an issuer that is down for long, but not a brief outage
     interval: 15s

@@ -10,6 +10,18 @@ spec:
   groups:
     - name: quotum
       rules:
+        - alert: QuotumAllPodsDown
+          # Pods that are down have no metrics, so the last hour's metrics show which namespaces should have pods.
+          expr: count by (namespace) (max_over_time(quotum_ready[1h])) unless on (namespace) quotum_ready == 1
+          for: 2m
+          labels:
+            severity: critical
+          annotations:
+            summary: "No pod in {{ $labels.namespace }} is ready"
+            description: >-
+              All pods are down or unready, or Prometheus cannot scrape them. The alert ends an hour after the
+              last scrape, even if they are still down.
+              See docs/alerts.md, QuotumAllPodsDown.
         - alert: QuotumPartitioned
           expr: sum by (namespace, pod) (quotum_peers{reachable="false"}) > 0
           for: 6m
@@ -271,6 +283,20 @@ spec:
               The upstream returns 5xx, times out, is unreachable or rejects the API key. The dashboard's
               Upstreams panel shows which.
               See docs/alerts.md, QuotumUpstreamFailing.
+        - alert: QuotumUpstreamRejecting
+          # The floor of 0.01 a second needs over three rejections in every five minutes, so one short burst is not enough.
+          expr: >-
+            sum by (namespace, deployment) (rate(quotum_upstream_responses_total{outcome="client_error"}[5m]))
+            > (0.95 * sum by (namespace, deployment) (rate(quotum_upstream_responses_total[5m]))) > 0.01
+          for: 5m
+          labels:
+            severity: warning
+          annotations:
+            summary: "The upstream of {{ $labels.deployment }} rejects over 95% of the requests"
+            description: >-
+              It returns client errors such as 400 or 404. The provider may have retired the model, or the
+              upstream's URL is wrong.
+              See docs/alerts.md, QuotumUpstreamRejecting.
         - alert: QuotumConfigRefused
           expr: max by (namespace, pod) (quotum_config_refused) > 0
           labels:
