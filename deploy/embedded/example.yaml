@@ -10,7 +10,7 @@ spec:
       labels:
         quotum-fleet: quotum
     spec:
-      # The duration of your longest requests, plus 15 s to transfer quota and leave the fleet.
+      # The duration of your longest requests, plus 20 s for the preStop hook, and to transfer quota and leave the fleet.
       terminationGracePeriodSeconds: 120
       securityContext:
         fsGroup: 65532
@@ -18,6 +18,12 @@ spec:
         fsGroupChangePolicy: OnRootMismatch
       containers:
         - name: litellm
+          # Most servers close their port at SIGTERM, so that signal must wait until the Service has dropped the pod.
+          # Leave this out if you have a hook of your own. A Rust program whose image lacks `sleep` can set QUOTUM_LINGER.
+          lifecycle:
+            preStop:
+              exec:
+                command: [sleep, "5"]
           envFrom:
             - configMapRef:
                 name: quotum-env
@@ -38,7 +44,9 @@ spec:
               value: /var/lib/quotum
           # A pod that its fleet has declared dead gets no quota until it restarts. Uncomment these lines, which open
           # the admin port, or let your own liveness probe check /livez too, as ../litellm/callback.yaml does.
+          # The credentials file needs the Secret quotum-admin (docs/kubernetes.md, "Monitoring").
           #   - { name: QUOTUM_ADMIN_LISTEN, value: ":9090" }
+          #   - { name: QUOTUM_ADMIN_CREDENTIALS_FILE, value: /etc/quotum/admin/key }
           # startupProbe: { httpGet: { path: /livez, port: 9090 }, periodSeconds: 2, failureThreshold: 150 }
           # livenessProbe: { httpGet: { path: /livez, port: 9090 }, timeoutSeconds: 5, failureThreshold: 6 }
           ports:
@@ -49,6 +57,9 @@ spec:
             - name: quotum-gossip
               mountPath: /etc/quotum/gossip
               readOnly: true
+            - name: quotum-admin
+              mountPath: /etc/quotum/admin
+              readOnly: true
             - name: quotum-state
               mountPath: /var/lib/quotum
       volumes:
@@ -56,6 +67,11 @@ spec:
           secret:
             secretName: quotum-gossip
             defaultMode: 288 # 0440
+        - name: quotum-admin
+          secret:
+            secretName: quotum-admin
+            defaultMode: 288
+            optional: true
         - name: quotum-state
           emptyDir:
             medium: Memory

@@ -1,5 +1,7 @@
 # Adds quotum as a native sidecar to a gateway's Deployment: docs/sidecar.md. The kustomization does not include this
 # patch. Replace `litellm` with the name of your Deployment, and set the image.
+#
+# This patch does not change the gateway's container. Unless that has a preStop hook, give it the one in example.yaml.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

@@ -29,13 +29,34 @@ gateway:
   hpa: { minReplicas: 3 }
   # Every pod with this label gets a share of each limit. Do not give it to the backend, the UI or the migration job.
   podLabels: { quotum-fleet: quotum }
-  # The duration of your longest requests, plus 15 s to transfer quota and leave the fleet.
+  # The duration of your longest requests, plus 20 s for the hook below, and to transfer quota and leave the fleet.
   terminationGracePeriodSeconds: 120
+  # The gateway closes its port at SIGTERM, so that signal must wait until the Service has dropped the pod.
+  lifecycle:
+    preStop: { exec: { command: [sleep, "5"] } }
+  # Delays the liveness probe until LiteLLM has started, for up to 10 minutes.
+  startupProbe:
+    httpGet: { path: /health/liveliness, port: http }
+    periodSeconds: 5
+    timeoutSeconds: 5
+    failureThreshold: 120
+  # If new pods cannot start, all old pods keep serving.
+  strategy:
+    type: RollingUpdate
+    rollingUpdate: { maxUnavailable: 0 }
+  topologySpreadConstraints:
+    - maxSkew: 1
+      topologyKey: kubernetes.io/hostname
+      whenUnsatisfiable: ScheduleAnyway
+      labelSelector: { matchLabels: { quotum-fleet: quotum } }
+      matchLabelKeys: [pod-template-hash] # Remove this line before Kubernetes 1.27.
   podSecurityContext:
     fsGroup: 65532
     fsGroupChangePolicy: OnRootMismatch
   envConfigMaps: [quotum-env]
-  extraEnv:
+  extraEnv: &variables
+    # For a dry run, in which quotum rejects no request (docs/dry-run.md):
+    # - { name: QUOTUM_DRY_RUN, value: "true" }
     - name: QUOTUM_NODE
       valueFrom: { fieldRef: { fieldPath: metadata.name } }
     # The exit of this container releases the pod's share. With monolith.enabled, write `proxy`.
@@ -46,9 +67,32 @@ gateway:
     # Preserves the current windows when the container restarts in its pod.
     - name: QUOTUM_STATE_DIR
       value: /var/lib/quotum
-    # The status page, for kubectl port-forward. To let Prometheus scrape it, write 0.0.0.0:9090.
-    - name: QUOTUM_ADMIN_LISTEN
-      value: 127.0.0.1:9090
+    # The status page, for kubectl port-forward. To let Prometheus scrape it, follow "Add monitoring" in the guide.
+    - { name: QUOTUM_ADMIN_LISTEN, value: "127.0.0.1:9090" }
+  # Stops a rollout if a model's settings are invalid. The callback would start, and reject that model's requests.
+  extraInitContainers:
+    - name: quotum-check
+      image: '{{ include "litellm.image" . }}'
+      imagePullPolicy: "{{ .Values.image.pullPolicy }}"
+      command: [python, -m, quotum, check-config, /app/config/config.yaml]
+      terminationMessagePolicy: FallbackToLogsOnError
+      # Keep these equal to envConfigMaps and envSecrets above.
+      envFrom:
+        - configMapRef: { name: quotum-env }
+        - secretRef: { name: litellm-env }
+      env: *variables
+      resources:
+        requests: { cpu: 100m, memory: 512Mi }
+        limits: { cpu: "2", memory: 2Gi }
+      securityContext:
+        allowPrivilegeEscalation: false
+        capabilities: { drop: ["ALL"] }
+      volumeMounts:
+        # The chart creates this volume. With gateway.config.create: false, mount your own config instead.
+        - { name: gateway-config, mountPath: /app/config, readOnly: true }
+        - { name: quotum-gossip, mountPath: /etc/quotum/gossip, readOnly: true }
+        - { name: quotum-admin, mountPath: /etc/quotum/admin, readOnly: true }
+        - { name: quotum-state, mountPath: /var/lib/quotum }
   # Checks LiteLLM, and also restarts a pod that its fleet has declared dead, which would get no more quota.
   livenessProbe:
     httpGet: null
@@ -69,7 +113,9 @@ gateway:
     timeoutSeconds: 15
   volumeMounts:
     - { name: quotum-gossip, mountPath: /etc/quotum/gossip, readOnly: true }
+    - { name: quotum-admin, mountPath: /etc/quotum/admin, readOnly: true }
     - { name: quotum-state, mountPath: /var/lib/quotum }
   volumes:
     - { name: quotum-gossip, secret: { secretName: quotum-gossip, defaultMode: 288 } } # 0440
+    - { name: quotum-admin, secret: { secretName: quotum-admin, defaultMode: 288, optional: true } }
     - { name: quotum-state, emptyDir: { medium: Memory, sizeLimit: 64Mi } }

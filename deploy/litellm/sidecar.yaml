@@ -26,8 +26,27 @@ gateway:
   hpa: { minReplicas: 3 }
   # Every pod with this label gets a share of each limit. Do not give it to the backend, the UI or the migration job.
   podLabels: { quotum-fleet: quotum }
-  # The time that the gateway needs to stop, plus 15 s for the sidecar to transfer its quota afterwards.
+  # The time that the gateway needs to stop, plus 20 s for the hook below, and for the sidecar to transfer its quota.
   terminationGracePeriodSeconds: 120
+  # The gateway closes its port at SIGTERM, so that signal must wait until the Service has dropped the pod.
+  lifecycle:
+    preStop: { exec: { command: [sleep, "5"] } }
+  # Delays the liveness probe until LiteLLM has started, for up to 10 minutes.
+  startupProbe:
+    httpGet: { path: /health/liveliness, port: http }
+    periodSeconds: 5
+    timeoutSeconds: 5
+    failureThreshold: 120
+  # If new pods cannot start, all old pods keep serving.
+  strategy:
+    type: RollingUpdate
+    rollingUpdate: { maxUnavailable: 0 }
+  topologySpreadConstraints:
+    - maxSkew: 1
+      topologyKey: kubernetes.io/hostname
+      whenUnsatisfiable: ScheduleAnyway
+      labelSelector: { matchLabels: { quotum-fleet: quotum } }
+      matchLabelKeys: [pod-template-hash]
   podSecurityContext:
     # On a persistent volume, a chmod of usage.log at every mount would cost the pod its stored share of budgets.
     fsGroupChangePolicy: OnRootMismatch

@@ -1,9 +1,11 @@
 # kubectl apply -k deploy/monitoring
 #
-# Scrapes the proxy, sidecars and Envoy's rate limit service in this namespace, and adds the alert rules and a dashboard.
+# Scrapes the proxy, sidecars, LiteLLM's callback and Envoy's rate limit service in this namespace, and adds the alert
+# rules and a dashboard.
 # Requires the Prometheus operator, and a Grafana that loads ConfigMaps with the label grafana_dashboard.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
   - ../chart/monitoring
   - envoy.yaml
+  - litellm.yaml

@@ -29,3 +29,14 @@ def edited(guide: str, path: str) -> str:
 
     lines = re.findall(r"`([^`]+)`", block[2])
     return text.replace(block[0], "".join(f"{block[1]}{line}\n" for line in lines))
+
+
+def patched(guide: str, path: str) -> str:
+    """Returns the file at `path` with the changes of the guide's diff, which empty lines separate."""
+    text = (ROOT / path).read_text()
+    (diff,) = blocks(guide, "diff")
+    for change in diff.split("\n\n"):
+        old, new = ("".join(f"{line[1:]}\n" for line in change.splitlines() if line[0] == sign) for sign in "-+")
+        assert text.count(old) == 1, f"{path} does not have these lines of docs/{guide}.md exactly once: {old}"
+        text = text.replace(old, new)
+    return text

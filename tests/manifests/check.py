@@ -387,7 +387,8 @@ def main():
         monitoring = kustomized("monitoring", {})
         everything = render(NEEDED | {"monitoring": {"enabled": True}})
         everything += render(CASES["embedded"] | {"monitoring": {"enabled": True}})
-        everything += yaml.safe_load_all((DEPLOY / "monitoring/envoy.yaml").read_text())
+        for name in ("envoy", "litellm"):
+            everything += yaml.safe_load_all((DEPLOY / f"monitoring/{name}.yaml").read_text())
         of_chart = [document for document in everything if identity(document) in map(identity, monitoring)]
         check(*same("deploy/monitoring", monitoring, of_chart))
         check(*same("deploy/embedded", kustomized("embedded", files), render(CASES["embedded"])))
@@ -401,7 +402,7 @@ def main():
         asked = kustomized("envoy", files | uncommented("envoy", persistent=True))
         problems += [f"deploy/envoy with deploy/persistent: {problem}" for problem in volume_problems(asked)]
         objects = kustomized("litellm", {"../embedded/gossip.key": KEY})
-        problems += [f"deploy/litellm: {problem}" for problem in litellm_values.problems(objects)]
+        problems += [f"deploy/litellm: {problem}" for problem in litellm_values.problems(objects, monitoring, RELEASES)]
         recommended = overlays.follow("litellm", "recommended/embedded")
         for each in *objects, *recommended:
             for name in installations.VARIABLES | {"gossip.key"}:
