@@ -49,6 +49,8 @@ pub(crate) struct Limit {
     pub(crate) has_classes: bool,
     /// The window of a second, generous limit that its requests also need, or 0.
     pub(crate) other_window: Time,
+    /// When a pod may still enforce a window that an edit has replaced by this limit's. Such a pod lends nothing.
+    pub(crate) replacing: Range<Time>,
     /// Each amount, and when it may apply. During an edit, two of them do.
     pub(crate) amounts: Vec<(Range<Time>, f64)>,
     /// How long usage takes to reach the peers and the state directories.

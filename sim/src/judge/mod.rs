@@ -241,8 +241,9 @@ impl Fleet {
         let owners = self.running(now).filter(is_reachable).filter(has_met_all).count();
 
         let start = self.span_start(limit, request);
+        let has_lenders = !limit.replacing.contains(&self.pods[request.pod].runs.start) || now >= limit.replacing.end;
         let may_take_over = 2 * reachable > members || (members == 2 && owners == 1);
-        if may_take_over && self.whole_limit_from.is_some_and(|from| from <= start) {
+        if may_take_over && has_lenders && self.whole_limit_from.is_some_and(|from| from <= start) {
             let is_kept = limit.is_callers && limit.length() > MINUTE;
             return Some(if is_kept { owners as f64 / members as f64 } else { 1.0 });
         }

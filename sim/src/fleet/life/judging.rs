@@ -14,7 +14,7 @@ use super::{Call, Limit};
 use crate::Micros;
 use crate::fleet::world::World;
 use crate::judge::{self, Fleet, Request, Shape};
-use crate::life::outage_time;
+use crate::life::{EditKind, outage_time};
 
 const SECOND: Micros = 1_000_000;
 const DAY: Micros = 86_400 * SECOND;
@@ -159,11 +159,22 @@ impl World {
             is_callers,
             has_classes: !self.plan.classes.is_empty() && !is_callers && !limit.has_slots(),
             other_window: if limit.has_generous_quota(&self.plan) { GENEROUS_WINDOW } else { 0 },
+            replacing: self.replacing(limit),
             amounts: self.amounts(fleet, limit),
             report_time: if stores_at_once { 0 } else { report_ticks * self.gossip_interval() },
             held: self.life.record.cuts.iter().map(|cut| cut.held.get(&limit).copied().unwrap_or(0)).collect(),
             requests,
         }
+    }
+
+    /// Returns when a reloaded pod may enforce both a rate limit and the window that it replaces.
+    fn replacing(&self, limit: Limit) -> Range<Micros> {
+        let record = &self.life.record;
+        let is_replaced = limit.is_rate() && limit.edit(&self.plan) == Some(EditKind::Replaced);
+        let (true, Some(edited), Some(reloaded)) = (is_replaced, record.edits.first(), record.reloads.get(&1)) else {
+            return 0..0;
+        };
+        self.since_epoch(*edited)..self.since_epoch(*reloaded) + 2 * limit.window(&self.plan) + GENEROUS_WINDOW
     }
 
     /// Returns each amount of a limit, with the time in which it may apply.

@@ -152,6 +152,7 @@ fn judged_limit(plan: &Plan, held: Vec<u64>, requests: Vec<Request>) -> Limit {
         is_callers: false,
         has_classes: false,
         other_window: 0,
+        replacing: 0..0,
         amounts: vec![(0..Micros::MAX, amount)],
         report_time: 3 * plan.interval.as_micros() as Micros,
         held,
