@@ -119,6 +119,8 @@ pub struct Telemetry {
     unplaced: AtomicU64,
     /// The number of silent pods whose share is reclaimed.
     pub(crate) reclaimed: Gauge,
+    /// 1 while `QUOTUM_DRY_RUN` is set.
+    pub(crate) is_dry_run: Gauge,
     pub(crate) takeovers: Mutex<takeovers::Takeovers>,
     pub(crate) usage_log: Mutex<crate::UsageLogStatus>,
     pub(crate) silent_peers: Mutex<Vec<SilentPeer>>,
@@ -179,6 +181,7 @@ impl Default for Telemetry {
             slots: Mutex::default(),
             unplaced: AtomicU64::new(0),
             reclaimed: Gauge::default(),
+            is_dry_run: Gauge::default(),
             takeovers: Mutex::default(),
             usage_log: Mutex::default(),
             silent_peers: Mutex::default(),
@@ -379,6 +382,11 @@ impl Telemetry {
         upstream_limits(&mut registry, &self.learned.lock().ignore_poison());
         callers(&mut registry, &self.callers.list());
         self.dry_run.register(&mut registry, status);
+        registry.register(
+            "dry_run",
+            "1 while QUOTUM_DRY_RUN is set, so that no limit rejects a request",
+            self.is_dry_run.clone(),
+        );
         classes(&mut registry, &self.classes.lock().ignore_poison());
         let (budgets, fills) = self.budgets.lock().ignore_poison().clone();
         budgets::register(&mut registry, &budgets, &fills);

@@ -26,6 +26,7 @@ use tower::{Layer, Service, ServiceExt};
 mod axum_layer;
 
 mod layer {
+    mod dry_run;
     mod order;
     mod pod;
     mod preset;

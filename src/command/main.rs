@@ -140,6 +140,7 @@ Flags override environment variables, which override the config file. An empty v
 
 These variables have no flag. The config field that each one sets is in parentheses.
   QUOTUM_PRESET        Set to whole_limit or never_exceed to select a set of defaults (preset) [default: unset]
+  QUOTUM_DRY_RUN       Set to true to count all limits, but enforce none [default: false]
   QUOTUM_LINGER        How long to keep accepting requests after SIGTERM (proxy.linger) [default: 0s]
   QUOTUM_DRAIN         How long to wait for open requests at shutdown (proxy.drain) [default: no limit]
   QUOTUM_STATE_DIR     Directory that preserves usage across restarts (node.state_dir) [default: none]

@@ -26,11 +26,11 @@ const ENVOY: &str = "Envoy's rules hold like callers' limits, but Envoy fails op
 
 /// Returns the promises, followed by any warning. With `is_complete`, the files that the config names have been read.
 pub(super) fn describe(name: &str, config: &Config, is_complete: bool) -> Vec<String> {
-    let limits = Limits::of(config, is_complete);
+    let limits = if config.is_dry_run { Limits::default() } else { Limits::of(config, is_complete) };
     let mut sentences = usage(config);
     sentences.extend(limits.has_callers.then(|| usage_of_callers(config, limits.has_short_tokens)));
     sentences.extend(limits.has_slots.then(|| SLOTS.to_owned()));
-    sentences.extend(config.rls.as_ref().map(|_| ENVOY.to_owned()));
+    sentences.extend((config.rls.is_some() && !config.is_dry_run).then(|| ENVOY.to_owned()));
 
     if limits.has_rates || limits.has_slots || limits.may_be_long {
         sentences.extend(longest_wait(config));
@@ -52,7 +52,10 @@ pub(super) fn describe(name: &str, config: &Config, is_complete: bool) -> Vec<St
     let fleet =
         if config.gossip.seeds == Seeds::Alone { "once gossip.seeds connects the pods" } else { "for its fleet" };
     let preset = config.preset.map(|preset| preset::describe(preset.name(), &config.choices().exceptions(preset)));
-    let mut lines = Vec::from_iter(preset.map(|preset| format!("{name} runs with {preset}")));
+    let mut lines = vec![match preset {
+        Some(preset) => format!("{name} runs with {preset}"),
+        None => preset::SUGGESTION.to_owned(),
+    }];
     lines.push(format!("What {name} promises {fleet} (environment variables override the file):"));
     lines.extend(sentences.iter().map(|sentence| format!("  - {sentence}")));
 
@@ -78,6 +81,7 @@ pub(super) fn describe(name: &str, config: &Config, is_complete: bool) -> Vec<St
 }
 
 /// The kinds of limit that a configuration enforces. Envoy's rules and unread files may have short and long windows.
+#[derive(Default)]
 struct Limits {
     has_rates: bool,
     has_slots: bool,

@@ -98,7 +98,9 @@ impl Handle {
     /// Returns the end of the pause that the upstream requested from this replica or a peer, or `None` if it is not
     /// paused. This costs one atomic load.
     pub fn paused_until(&self) -> Option<Timestamp> {
-        self.deployment.pause.until(self.deployment.inner.clock.now())
+        let Deployment { inner, pause, .. } = &*self.deployment;
+        // A dry run holds no request back.
+        pause.until(inner.clock.now()).filter(|_| inner.dry_run.is_none())
     }
 
     /// Takes a snapshot of fleet-wide usage for [`Handle::learn`]. Call it before sending a request whose response may

@@ -12,6 +12,7 @@ mod budgets;
 mod builder;
 mod callers;
 mod clock;
+mod dry_run;
 mod error;
 mod handle;
 pub(crate) mod journal;

@@ -62,7 +62,7 @@ impl Limiter {
     /// # }
     /// ```
     pub fn reconfigure(&self, builder: Builder) -> Result<Self, BuildError> {
-        let deployments = builder.validate(self.inner.preset)?;
+        let deployments = builder.validate(self.inner.preset, self.is_dry_run())?;
         let mut core = self.inner.lock();
         core.check_capacity(&deployments)?;
 

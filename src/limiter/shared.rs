@@ -9,6 +9,7 @@ use std::task::Waker;
 use super::below_limit::BelowLimit;
 use super::callers::Registry;
 use super::clock::GuardedClock;
+use super::dry_run::Overridden;
 use super::journal::{Journal, Writer};
 use super::pause::Pause;
 use super::policy::Policy;
@@ -47,6 +48,8 @@ pub(super) struct Inner {
     /// How far `clock` may be ahead of the upstreams' clocks.
     pub(super) clock_ahead_ms: u64,
     pub(super) preset: Option<Preset>,
+    /// Set if no limit rejects anything.
+    pub(super) dry_run: Option<Overridden>,
     /// Declared before `core`, because dropping it writes the rows that are left there.
     pub(super) usage_log: Option<Journal>,
     /// The log's writer has a weak reference to it.

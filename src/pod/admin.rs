@@ -23,9 +23,10 @@ use crate::layer::parts::refusal;
 use crate::ledger::Blocked;
 use crate::membership::unusable::Kind;
 use crate::poison::IgnorePoison;
+use crate::quota::split_name;
 use crate::telemetry::{
-    self, AccountUsage, Class, FailingUpstream, FailingUpstreams, HeldCaller, LearnedLimit, PodStatus, Telemetry,
-    Traffic, UnmeteredOperation,
+    self, AccountUsage, Class, DryRun, FailingUpstream, FailingUpstreams, HeldCaller, LearnedLimit, PodStatus,
+    Telemetry, Traffic, UnmeteredOperation,
 };
 use crate::{Handle, Limiter, Status};
 
@@ -179,6 +180,8 @@ pub fn status(pod: &dyn AdminPod) -> PodStatus {
     let status = limiter.status();
 
     let mut shown = PodStatus::from(&status);
+    update_dry_run(pod.telemetry(), &limiter);
+    shown.dry_run = limiter.is_dry_run();
     shown.would_refuse = pod.telemetry().dry_run().list(&status);
     shown.now_unix_ms = limiter.now().unix_ms();
     shown.reclaimed = limiter.with_ledger(|ledger, _| ledger.reclaimed());
@@ -238,7 +241,22 @@ pub fn status(pod: &dyn AdminPod) -> PodStatus {
     shown.decision_ns = Some(pod.telemetry().decisions());
 
     pod.complete(&mut shown);
+
+    for kind in &mut shown.caller_slots {
+        kind.observed |= shown.dry_run;
+    }
     shown
+}
+
+/// Records whether this is a dry run, and the rejections that the limiter has overridden in it.
+fn update_dry_run(telemetry: &Telemetry, limiter: &Limiter) {
+    telemetry.is_dry_run.set(limiter.is_dry_run().into());
+
+    for ((name, quota), requests) in limiter.take_overridden() {
+        let (each, is_budget) = split_name(&name);
+        let unit = if is_budget { "usd" } else { quota.unit().name() };
+        telemetry.dry_run().count_unnamed(each, &DryRun::name(unit, quota), requests);
+    }
 }
 
 /// Returns the upstreams whose deployments still exist. Correcting a URL replaces a deployment that has no `id`, so no
@@ -283,6 +301,7 @@ pub fn metrics(pod: &dyn AdminPod) -> String {
     *telemetry.silent_peers.lock().ignore_poison() = limiter.silent_peers();
     *telemetry.below_limit.lock().ignore_poison() = limiter.rejected_below_limit();
 
+    update_dry_run(telemetry, &limiter);
     telemetry.set_slots(limiter.slot_limits());
     telemetry.unplaced(limiter.unplaced());
     telemetry.learned(LearnedLimit::all(&limiter, deployments_by_limit(&limiter).into_keys()));

@@ -71,6 +71,7 @@ impl Pod {
     /// reads [`Pod::linger`] from `QUOTUM_LINGER` and [`Pod::admin_credentials_file`] from
     /// `QUOTUM_ADMIN_CREDENTIALS_FILE`. If `QUOTUM_LOST_PODS` is set, it overrides [`Limiter::set_lost_pods`].
     /// The limiter's [preset](Builder::preset) selects the defaults, so `QUOTUM_PRESET` needs [`Builder::from_env`].
+    /// So does `QUOTUM_DRY_RUN`.
     ///
     /// # Errors
     /// If a variable cannot be used, or the pod cannot join.
@@ -79,6 +80,12 @@ impl Pod {
         if limiter.preset().is_none() && settings::preset(&environment)?.is_some() {
             let problem = "the limiter has no preset. Build it with Builder::from_env, or unset this variable";
             return Err(invalid(PRESET_VARIABLE, problem.to_owned()));
+        }
+
+        if !limiter.is_dry_run() && settings::dry_run(&environment)? {
+            let problem =
+                "the limiter would enforce its limits. Build it with Builder::from_env, or unset this variable";
+            return Err(invalid(settings::DRY_RUN, problem.to_owned()));
         }
 
         // The cluster's defaults follow the limiter's preset, which the program may have set without the variable.

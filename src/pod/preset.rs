@@ -13,6 +13,10 @@ use crate::ledger::{FirstWindow, LostPods, OnSilence};
 /// The most deployments that one exception names.
 const MAX_NAMED: usize = 5;
 
+/// The advice for a pod without a preset.
+pub const SUGGESTION: &str = "No preset is set, so a lost or restarted pod can leave much of a limit unused. Set \
+    QUOTUM_PRESET=whole_limit, or never_exceed if usage must never pass a limit.";
+
 /// The values in effect of the settings that a preset covers. `None` is not compared with the preset.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
@@ -102,13 +106,17 @@ impl Choices {
         overriding.chain(other).collect()
     }
 
-    /// Logs a warning for each variable of this process that contradicts the preset.
+    /// Logs a warning for each variable of this process that contradicts the preset. Without one, it suggests one.
     pub fn log_warnings(&self, preset: Option<Preset>) {
-        let Some(preset) = preset else { return };
+        let Some(preset) = preset else { return log_suggestion() };
         for warning in self.warnings(preset, &super::environment) {
             tracing::warn!(event = "config_remark", "{warning}");
         }
     }
+}
+
+pub(crate) fn log_suggestion() {
+    tracing::info!(event = "no_preset", "{SUGGESTION}");
 }
 
 /// Formats a preset with its exceptions, for `status` and `check-config`.

@@ -5,6 +5,7 @@
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
+use std::sync::Once;
 use std::time::Duration;
 
 use super::kubernetes::{Pods, check_selector};
@@ -36,6 +37,13 @@ pub(crate) const TOKENIZER: [(&str, Option<Tokenizer>); 4] = [
 ];
 
 pub(crate) const PRESET_VARIABLE: &str = "QUOTUM_PRESET";
+
+/// The variable that makes every limit only observe.
+pub(crate) const DRY_RUN: &str = "QUOTUM_DRY_RUN";
+
+/// The warning at the start of a dry run.
+pub(crate) const DRY_RUN_WARNING: &str = "This is a dry run, because QUOTUM_DRY_RUN is set. Limits count requests, but \
+    reject none. `quotum status` shows what they would have rejected.";
 
 /// The variable that makes LiteLLM's own `max_parallel_requests` fleet-wide.
 pub const PARALLEL: &str = "QUOTUM_PARALLEL";
@@ -74,6 +82,8 @@ impl Builder {
     /// Returns a builder with [`Builder::preset`] from `QUOTUM_PRESET`, [`Builder::state_dir`] from `QUOTUM_STATE_DIR`
     /// and [`Builder::clock_ahead`] from `QUOTUM_CLOCK_AHEAD`, where they are set. Needs the feature `pod`.
     ///
+    /// With `QUOTUM_DRY_RUN=true`, all limits of the limiter count requests, but reject none.
+    ///
     /// # Errors
     /// Names the variable whose value cannot be used.
     pub fn from_env() -> Result<Self, EnvError> {
@@ -93,12 +103,33 @@ impl Builder {
 /// and without the preset, which an argument can override.
 ///
 /// # Errors
-/// If `QUOTUM_CLOCK_AHEAD` is not a duration.
+/// If `QUOTUM_CLOCK_AHEAD` or `QUOTUM_DRY_RUN` is invalid.
 pub fn builder(env: Environment<'_>) -> Result<Builder, EnvError> {
-    Ok(match read(env, "QUOTUM_CLOCK_AHEAD", duration)? {
-        Some(ahead) => Limiter::builder().clock_ahead(ahead),
-        None => Limiter::builder(),
-    })
+    static WARNED: Once = Once::new();
+
+    let mut builder = Limiter::builder();
+    if let Some(ahead) = read(env, "QUOTUM_CLOCK_AHEAD", duration)? {
+        builder = builder.clock_ahead(ahead);
+    }
+
+    builder.is_dry_run = dry_run(env)?;
+    if builder.is_dry_run {
+        WARNED.call_once(|| tracing::warn!(event = "config_remark", "{DRY_RUN_WARNING}"));
+    }
+    Ok(builder)
+}
+
+/// Returns whether every limit only observes.
+///
+/// # Errors
+/// If `QUOTUM_DRY_RUN` is not a boolean.
+pub fn dry_run(env: Environment<'_>) -> Result<bool, EnvError> {
+    let parse = |text: &str| match text.trim().to_ascii_lowercase().as_str() {
+        "true" | "1" | "yes" | "on" => Ok(true),
+        "false" | "0" | "no" | "off" => Ok(false),
+        _ => Err(format!("`{text}` is not a boolean. Write true or false")),
+    };
+    read(env, DRY_RUN, parse).map(Option::unwrap_or_default)
 }
 
 /// Returns the preset, if one is set.

@@ -65,6 +65,7 @@ pub const VERSION: &str = crate::telemetry::VERSION;
 /// Returns the builder of the limiter that a configuration describes.
 fn limits(config: &Config) -> Builder {
     let mut limits = builder(&config.deployments).node(&config.node);
+    limits.is_dry_run = config.is_dry_run;
     if let Some(preset) = config.preset {
         limits = limits.preset(preset);
     }
@@ -89,6 +90,9 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
     let hints = crate::config::model::profile::missing(config.deployments.iter().map(|deployment| &**deployment));
     for remark in config.remarks.iter().chain(&hints) {
         tracing::warn!(event = "config_remark", "{}", remark.trim_start());
+    }
+    if config.preset.is_none() {
+        crate::pod::preset::log_suggestion();
     }
     fd_limit::raise(config.proxy.bounds.connections);
 

@@ -46,6 +46,10 @@ impl Metrics for Telemetry {
         self.dry_run.count(owner, &DryRun::of(quota));
     }
 
+    fn budget_would_refuse(&self, owner: &Owner, quota: Quota) {
+        self.dry_run.count(owner, &DryRun::name("usd", quota));
+    }
+
     fn request_began(&self) {
         self.requests.in_flight.inc();
     }

@@ -103,6 +103,12 @@ impl DryRun {
         });
     }
 
+    /// Counts requests that a per-caller limit would have rejected, and whose callers have no names.
+    pub fn count_unnamed(&self, each: &str, limit: &str, requests: u64) {
+        let limit = ["", each, limit].map(str::to_owned);
+        self.0.lock().ignore_poison().entry(limit).or_default().total += requests;
+    }
+
     /// Counts a request that a limit of this caller or deployment would have rejected.
     pub(crate) fn count(&self, owner: &Owner, limit: &str) {
         match owner {

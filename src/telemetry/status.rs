@@ -67,6 +67,9 @@ pub struct PodStatus {
     /// Whether the fleet has two pods, but needs a majority to use a lost pod's share.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub needs_third_pod: bool,
+    /// Whether `QUOTUM_DRY_RUN` is set, so that no limit rejects a request.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub dry_run: bool,
     /// The preset that the pod was started with.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub preset: String,
@@ -219,7 +222,7 @@ pub struct Limit {
     pub mismatches: Vec<Mismatch>,
     /// The deployments that share this limit, or `None` if only peers have it configured.
     pub deployments: Option<Vec<String>>,
-    /// The models of those deployments. Empty in a Python pod.
+    /// The models of those deployments. Empty in a library's pod.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub models: Vec<String>,
     /// Remaining time of a pause that the upstream requested.
@@ -439,6 +442,7 @@ impl From<&Status> for PodStatus {
             closed: Vec::new(),
             heard_by_peers: Vec::new(),
             needs_third_pod: false,
+            dry_run: false,
             preset: String::new(),
             preset_exceptions: Vec::new(),
             lost_pods: String::new(),

@@ -146,6 +146,47 @@ fn observed_budget_admits_a_request_without_a_price() {
 }
 
 #[test]
+fn switch_observes_every_limit_but_still_authenticates() {
+    let limits =
+        "limits: [{ unit: requests, amount: 2, window: 100d, at_once: true }, { unit: usd, amount: 3, kind: year }]";
+    let file = callers(&format!("{{ each: team, max_parallel_requests: 1, {limits} }}").replace(", at_once: true", ""));
+    let variables = [("QUOTUM_DRY_RUN", "True"), ("QUOTUM_PRESET", "whole_limit")];
+    let pod = &Pod::with_stub_and_variables(&config(limits), &[("callers.yaml", &file)], &variables);
+
+    assert_eq!(statuses(pod, 5), [200; 5]);
+    assert_eq!(status_code(&pod.chat("authorization: Bearer mallory\r\n")), 401);
+    assert_eq!([counted(pod, "a", "", "rate"), counted(pod, "a", "", "usd per year")], [3.0, 2.0]);
+    assert_eq!([counted(pod, "", "team", "requests per 100d"), counted(pod, "", "team", "usd per year")], [3.0, 2.0]);
+
+    assert_eq!(pod.metric("quotum_dry_run"), 1.0);
+    assert!(pod.printed_status().lines().nth(1).unwrap().starts_with("DRY RUN: QUOTUM_DRY_RUN is set"));
+    assert_eq!(pod.logged("This is a dry run"), 1);
+    assert_eq!(pod.status()["caller_slots"][0]["observed"], true);
+
+    pod.reload("quotum.yaml", &config(&limits.replace("amount: 2", "amount: 1")));
+    until("the reload", || pod.metric(r#"quotum_config_reloads_total{result="changed"}"#) > 0.0);
+    assert_eq!(statuses(pod, 2), [200; 2]);
+}
+
+#[test]
+fn check_config_reports_the_switch_and_suggests_a_preset() {
+    let folder = Folder::new();
+    folder.write("callers.yaml", &callers(""));
+    folder.write("quotum.yaml", &config("unlimited: true").replace("STUB", "http://127.0.0.1:1/v1"));
+
+    for (variable, value, code, expected) in [
+        ("QUOTUM_DRY_RUN", "1", 0, "This is a dry run"),
+        ("QUOTUM_DRY_RUN", "maybe", 1, "QUOTUM_DRY_RUN: `maybe` is not a boolean"),
+        ("QUOTUM_DRY_RUN", "false", 0, "No preset is set"),
+        ("QUOTUM_PRESET", "whole_limit", 0, "runs with preset: whole_limit"),
+    ] {
+        let (found, output) = combined_output(folder.quotum(&["check-config", "quotum.yaml"]).env(variable, value));
+        assert!(found.min(1) == code && output.contains(expected), "{output}");
+        assert_eq!(output.contains("No preset is set"), code == 0 && variable != "QUOTUM_PRESET", "{output}");
+    }
+}
+
+#[test]
 fn check_config_shows_a_dry_run_and_rejects_a_misplaced_mode() {
     let folder = Folder::new();
     let check = |deployment: &str, callers: &str| {

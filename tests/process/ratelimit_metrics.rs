@@ -115,6 +115,12 @@ fn hits_are_counted_as_the_reference_counts_them() {
 }
 
 #[test]
+fn dry_run_is_global_shadow_mode() {
+    let text = scrape_after(&[("QUOTUM_DRY_RUN", "true")], &[("ten", 10), ("ten", 1)]);
+    assert_eq!(count(&text, "ratelimit_service_global_shadow_mode"), 1);
+}
+
+#[test]
 fn a_request_that_crosses_a_threshold_is_split() {
     let variables = [("NEAR_LIMIT_RATIO", "0.5"), ("SHADOW_MODE", "true")];
     let text = scrape_after(&variables, &[("ten", 4), ("ten", 3), ("ten", 5), ("ten", 6)]);

@@ -74,6 +74,7 @@ impl JoinArguments {
 pub(crate) struct Settings {
     pub(crate) config: ClusterConfig,
     pub(crate) preset: Option<Preset>,
+    pub(crate) is_dry_run: bool,
     /// `None` keeps the limiter's default, which depends on the preset.
     pub(crate) lost_pods: Option<LostPods>,
     /// The file that the gossip keys were read from.
@@ -109,7 +110,18 @@ impl Settings {
         let state_dir = passed.state_dir.clone().or_else(|| settings::state_dir(&env)).map(std::path::absolute);
         let state_dir = state_dir.transpose().map_err(|error| format!("state_dir: {error}"))?;
         let admin_credentials_file = settings::admin_credentials_file(&env).map_err(|error| error.to_string())?;
-        Ok(Self { config, preset, lost_pods, key_file, state_dir, admin, admin_credentials_file, overruns: None })
+        let is_dry_run = settings::dry_run(&env).map_err(|error| error.to_string())?;
+        Ok(Self {
+            config,
+            preset,
+            is_dry_run,
+            lost_pods,
+            key_file,
+            state_dir,
+            admin,
+            admin_credentials_file,
+            overruns: None,
+        })
     }
 
     /// Returns the pod-wide settings that can differ from the preset.
@@ -136,10 +148,10 @@ impl Settings {
     }
 }
 
-/// Returns a limiter builder with the clock offset from `QUOTUM_CLOCK_AHEAD` applied.
+/// Returns a limiter builder with `QUOTUM_CLOCK_AHEAD` and `QUOTUM_DRY_RUN` applied.
 ///
 /// # Errors
-/// If the variable is not a duration.
+/// If one of them is invalid.
 pub(crate) fn builder() -> Result<Builder, String> {
     settings::builder(&environment).map_err(|error| error.to_string())
 }

@@ -25,6 +25,8 @@ use crate::pod::preset::Choices;
 pub struct Config {
     /// The preset that the environment or a file names. The other fields already have their final values.
     pub preset: Option<Preset>,
+    /// Whether `QUOTUM_DRY_RUN` is set. The deployments and Envoy's service then already only observe.
+    pub(crate) is_dry_run: bool,
     /// This pod's node name.
     pub node: String,
     /// The directory where state is persisted for a restarted process.

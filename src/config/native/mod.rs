@@ -20,11 +20,11 @@ use super::model::records::RecordsTarget;
 use super::model::scalar::address;
 use super::yaml::setting::{Check, Setting, Text, name};
 use super::{Deployment, Environment, Pods, Reserve, TokenSource, litellm};
-use crate::Preset;
 use crate::cluster::{ClusterConfig, KeyRing, Seeds};
 use crate::ledger::MAX_LEAD;
 use crate::pod::kubernetes::{self, ApiServerError};
-use crate::pod::settings;
+use crate::pod::settings::{self, EnvError};
+use crate::{Mode, Preset};
 
 mod auth;
 mod classes;
@@ -67,10 +67,8 @@ pub(in crate::config) fn check(
     check.price_fields = litellm.money.price_fields;
     check.slot_fields = litellm.parallel.fields;
     check.problems.extend(litellm.problems);
-    if let Some(Err(settings::EnvError { variable, problem })) = env.map(settings::parallel) {
-        let setting = Setting { text: String::new(), place: "environment".into(), field: variable.into() };
-        check.reject(&setting, problem);
-    }
+    check.switch(settings::parallel);
+    let is_dry_run = check.switch(settings::dry_run);
 
     let names = failover::ModelNames::take(&mut check, &mut file.deployments);
     let (mut deployments, mut weights) = deployment::deployments(&mut check, file.deployments);
@@ -201,12 +199,24 @@ pub(in crate::config) fn check(
         remarks.push(format!("{name}: not checked offline: {}", check.unchecked.join(", ")));
     }
 
+    // This comes last, so that a dry run finds the same problems as the real one.
+    if is_dry_run {
+        remarks.push(settings::DRY_RUN_WARNING.to_owned());
+        for deployment in &mut deployments {
+            deployment.mode = Mode::Observe;
+        }
+        if let Some(rls) = &mut rls {
+            rls.response_options.shadow_mode = true;
+        }
+    }
+
     let mut deployments: Vec<_> = deployments.into_iter().map(Arc::new).collect();
     // `collect` reuses the allocation of the much larger `Deployment` values, and this vector is long-lived.
     deployments.shrink_to_fit();
     let files = [litellm.files, check.files].concat();
     Ok(Config {
         preset: named_preset,
+        is_dry_run,
         node,
         state_dir,
         clock_ahead,
@@ -230,6 +240,15 @@ fn is_aws_without_fips(deployment: &Deployment) -> bool {
 }
 
 impl Check<'_> {
+    /// Returns whether a variable that has no field is on. It reports an invalid value.
+    fn switch(&mut self, read: fn(Environment<'_>) -> Result<bool, EnvError>) -> bool {
+        self.env.map_or(Ok(false), read).unwrap_or_else(|EnvError { variable, problem }| {
+            let setting = Setting { text: String::new(), place: "environment".into(), field: variable.into() };
+            self.reject(&setting, problem);
+            false
+        })
+    }
+
     /// Reads LiteLLM's file.
     fn litellm(&mut self, path: Spanned<String>) -> Option<litellm::Read> {
         let setting = self.written(path, "litellm_config");

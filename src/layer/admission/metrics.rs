@@ -21,6 +21,9 @@ pub trait Metrics: Observer {
     /// Counts a request that a limit in `observe` mode would have rejected. `None` is a limit on requests in flight.
     fn would_refuse(&self, _owner: &Owner, _quota: Option<Quota>) {}
 
+    /// Counts a request that an observed budget would have rejected.
+    fn budget_would_refuse(&self, _owner: &Owner, _quota: Quota) {}
+
     /// Counts a request that could not be sent in time for the window in which it had reserved.
     fn late(&self) {}
 

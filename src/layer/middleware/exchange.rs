@@ -204,6 +204,9 @@ impl Shared {
             let Some(Granted { candidate: deployment, permit, spend, slot, .. }) = granted else { break };
             let observer = Arc::clone(&self.observer);
             let mut charge = Charge::new(permit, deployment.0.limits.meter.clone(), observer, (call, prompts));
+            for (owner, quota) in spend.iter().flat_map(|spend| spend.exceeded()) {
+                self.metrics.budget_would_refuse(owner, quota);
+            }
             charge.attach_spend(spend);
 
             if callers.is_in_time(&charge) {

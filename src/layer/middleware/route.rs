@@ -104,13 +104,9 @@ impl Route {
     /// Charges the request's cost to the budgets of the caller with these label values.
     pub fn budget<V: AsRef<[u8]>>(mut self, budgets: &Budgets, values: impl IntoIterator<Item = V>) -> Self {
         let (values, shown) = self.label(budgets.0.name(), values);
-        let payer = BudgetPayer {
-            account: budgets.caller(values),
-            owner: Owner::Caller(shown),
-            is_observed: false,
-            estimates: None,
-        };
-        self.payers.budgets.push(payer);
+        let account = budgets.caller(values);
+        let is_observed = account.0.is_dry_run();
+        self.payers.budgets.push(BudgetPayer { account, owner: Owner::Caller(shown), is_observed, estimates: None });
         self
     }
 
@@ -142,7 +138,8 @@ impl Route {
         }
 
         let payer = |(caller, shown)| Payer { caller, estimates: Arc::clone(estimates), shown };
-        Payers { enforced: self.callers.drain(..).map(payer).collect(), ..std::mem::take(&mut self.payers) }
+        let (observed, enforced) = self.callers.drain(..).map(payer).partition(|payer| payer.caller.is_dry_run());
+        Payers { enforced, observed, ..std::mem::take(&mut self.payers) }
     }
 }
 

@@ -259,7 +259,7 @@ impl BudgetPayer {
             return Err(behind_own(denied));
         };
 
-        let permit = self.account.acquire(estimate).await.map_err(blocked)?;
+        let permit = self.account.acquire_enforced(estimate).await.map_err(blocked)?;
         ticket.hold(permit.0.claim(), counts_until(&permit.0, caller.now()));
         Ok((permit, overtaking))
     }
@@ -292,7 +292,7 @@ impl BudgetPayer {
         let mut tried = wanted;
         let mut was_unavailable = false;
         loop {
-            let denied = match account.acquire(tried).await {
+            let denied = match account.acquire_enforced(tried).await {
                 Err(denied) if tried > least && !was_unavailable => denied,
                 decided => return decided,
             };

@@ -100,6 +100,12 @@ impl BudgetAccount {
         decided(self.0.acquire(claim(cost)).await, cost)
     }
 
+    /// Like [`BudgetAccount::acquire`], but it also rejects in a dry run.
+    #[cfg(feature = "tower")]
+    pub(crate) async fn acquire_enforced(&self, cost: Usd) -> Result<BudgetPermit, BudgetDenied> {
+        decided(self.0.acquire_enforced(claim(cost)).await, cost)
+    }
+
     /// Charges money that was already spent to all of the caller's budgets, even if it exceeds them.
     pub fn charge(&self, cost: Usd) {
         self.0.charge(claim(cost));

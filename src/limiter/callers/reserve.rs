@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use super::figures::InFlight;
 use super::long;
+use super::outside::charge_now;
 use super::permit::{CallerPermit, Starts, UNCHARGED, give_back};
 use super::refusal::CallerDenied;
 use super::registry::{MAX_LIMITS, Table};
@@ -52,7 +53,10 @@ impl Caller {
         let of = self.for_request();
         let starts = match Self::take_fast(of, claim, now) {
             Ok(starts) => starts,
-            Err(begun) => self.reserve_rest(of, claim, begun, now)?,
+            Err(begun) => match self.reserve_rest(of, claim, begun, now) {
+                Ok(starts) => starts,
+                Err(denied) => return self.admit_in_dry_run(claim, denied),
+            },
         };
         Ok(CallerPermit::new(of, self.id, claim, starts))
     }
@@ -127,7 +131,30 @@ impl Caller {
     /// # Cancel safety
     /// Dropping the future before it completes releases everything it has reserved.
     pub async fn acquire(&self, claim: Claim) -> Result<CallerPermit, CallerDenied> {
+        self.acquire_enforced(claim).await.or_else(|denied| self.admit_in_dry_run(claim, denied))
+    }
+
+    /// Like [`Caller::acquire`], but it also rejects in a dry run.
+    pub(crate) async fn acquire_enforced(&self, claim: Claim) -> Result<CallerPermit, CallerDenied> {
         self.acquire_each(claim, &mut None, true).await
+    }
+
+    /// Returns the rejection, except in a dry run. There it is counted, and the claim is charged beyond the quotas.
+    #[cold]
+    fn admit_in_dry_run(&self, claim: Claim, denied: CallerDenied) -> Result<CallerPermit, CallerDenied> {
+        let Some(overridden) = &self.of.inner.dry_run else { return Err(denied) };
+        overridden.count(&denied);
+
+        let mut starts = [UNCHARGED; MAX_LIMITS];
+        for (start, limited) in starts.iter_mut().zip(&self.of.limits) {
+            *start = charge_now(&self.of, limited, self.id, claim.amount(limited.quota.unit()));
+        }
+        Ok(CallerPermit::new(&self.of, self.id, claim, starts))
+    }
+
+    #[cfg(feature = "tower")]
+    pub(crate) fn is_dry_run(&self) -> bool {
+        self.of.inner.dry_run.is_some()
     }
 
     /// Like [`Caller::acquire`], but does not ask a silent replica again.

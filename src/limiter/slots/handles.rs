@@ -61,7 +61,7 @@ impl Limiter {
             core.ledger.use_slots(now);
             core.define_caller_slots(&definition);
         });
-        Ok(CallerSlots { definition, is_enforced: true })
+        Ok(CallerSlots { definition, is_enforced: !self.is_dry_run() })
     }
 }
 

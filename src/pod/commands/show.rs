@@ -78,6 +78,9 @@ fn all_pods(only: &str) -> &'static str {
 fn write_status(status: &PodStatus, lines: &mut String) -> Result {
     let at = status.addr.as_deref().unwrap_or("alone");
     writeln!(lines, "{} ({at}) {}", status.node, condition(status))?;
+    if status.dry_run {
+        writeln!(lines, "DRY RUN: {} is set, so no limit rejects a request", settings::DRY_RUN)?;
+    }
     if status.addr.is_some() {
         writeln!(lines, "shares its limits with {}", format_peers(status))?;
     }

@@ -75,5 +75,8 @@ function showDryRuns(status) {
   const item = (one) => element("li", {},
     line("", dryRunTag(), ` ${plural(one.count, "request")} would have been rejected by ${withModels(status, dryRunLimit(one))}.`),
     line("small soft", "Counted on this pod since it started.", one.callers && ` Most affected: ${one.callers.slice(0, 5).map(({ who, count }) => `${who} (${grouped(count)})`).join(", ")}`));
-  update("dry-runs", shown.map(item), more && element("li", { class: "plain" }, more));
+  const notice = status.dry_run && element("li", {},
+    line("", dryRunTag(), " QUOTUM_DRY_RUN is set on this pod, so no limit rejects a request."),
+    line("small soft", "To enforce the limits, restart the pods without that variable."));
+  update("dry-runs", notice, shown.map(item), more && element("li", { class: "plain" }, more));
 }

@@ -28,7 +28,7 @@ function trafficRow(status, { deployment, seconds = 1, requests = 0, rejected = 
 
 function showTraffic(status) {
   const busy = [...status.traffic ?? []], listed = new Set(busy.map((one) => one.deployment));
-  // Only a proxy names its models. Other pods may not see their requests, so they list no idle deployments.
+  // Only a proxy and LiteLLM's callback name their models. Other pods may not see their requests, so they list no idle deployments.
   const idle = status.limits.flatMap((limit) => (limit.models ? limit.deployments : [])).filter((id) => !listed.has(id));
   busy.sort((a, b) => Math.sign(b.upstream_errors) - Math.sign(a.upstream_errors) || !a.deployment - !b.deployment);
   const [shown, button] = shortened("traffic", [...busy, ...idle.map((deployment) => ({ deployment }))], 8);

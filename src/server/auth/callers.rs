@@ -259,9 +259,11 @@ impl Callers {
 
         let none = Observed::default();
         let Observed { quotas: observed_quotas, budgets: observed_dollars, .. } = observed.as_deref().unwrap_or(&none);
+        let is_dry_run = self.limiter.is_dry_run();
+        let observes_budget = |quota| observed_dollars.iter().any(|budget| budget.quota() == quota);
         let accounts = |is_observed: bool, estimates: &Arc<CallerEstimates>| {
-            let quota_has_mode = |quota| observed_quotas.contains(&quota) == is_observed;
-            let budget_has_mode = |quota| observed_dollars.iter().any(|budget| budget.quota() == quota) == is_observed;
+            let quota_has_mode = |quota| (is_dry_run || observed_quotas.contains(&quota)) == is_observed;
+            let budget_has_mode = |quota| (is_dry_run || observes_budget(quota)) == is_observed;
             Accounts {
                 callers: callers.as_ref().and_then(|all| all.subset(quota_has_mode)),
                 budgets: budgets.as_ref().and_then(|all| all.0.subset(budget_has_mode)).map(Budgets),
@@ -269,7 +271,7 @@ impl Callers {
             }
         };
 
-        let observed = observed.is_some().then(|| Box::new(accounts(true, &self.observed_estimates)));
+        let observed = (is_dry_run || observed.is_some()).then(|| Box::new(accounts(true, &self.observed_estimates)));
         Ok(Limits {
             each: name.into(),
             enforced: accounts(false, &self.estimates),

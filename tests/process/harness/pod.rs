@@ -45,12 +45,16 @@ impl Pod {
 
     /// Starts a pod in a new folder, in front of its own stub upstream. `STUB` in any file stands for the stub's URL.
     pub fn with_stub(config: &str, files: &[(&str, &str)]) -> Self {
+        Self::with_stub_and_variables(config, files, &[])
+    }
+
+    pub fn with_stub_and_variables(config: &str, files: &[(&str, &str)], variables: Variables<'_>) -> Self {
         let folder = Folder::new();
         let stub = Self::start_stub(&folder);
         for (name, text) in files {
             folder.write(name, &stub.expand(text));
         }
-        let pod = Self::start(&folder, &stub.expand(config), &[]);
+        let pod = Self::start(&folder, &stub.expand(config), variables);
         Self { stub: Some(Box::new(stub)), ..pod }
     }
 

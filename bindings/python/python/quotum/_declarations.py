@@ -14,7 +14,7 @@ import litellm
 
 from ._quotum import Pod
 
-__all__ = ["Declarations", "limit_id"]
+__all__ = ["Declarations", "limit_id", "problems_of"]
 
 _log = logging.getLogger("quotum")
 
@@ -30,6 +30,29 @@ Declaration = dict[str, Any]
 
 def limit_id(declaration: Mapping[str, Any]) -> str:
     return str(declaration["terms"].get("limit_id") or declaration["id"])
+
+
+def problems_of(changed: Mapping[str, Declaration], valid: Mapping[str, Declaration]) -> dict[str, str]:
+    """Returns why each of the changed deployments is invalid, by itself or beside those that share its limit."""
+    problems = {name: problem for name, one in changed.items() if (problem := _problem([one]))}
+
+    groups: dict[str, list[Declaration]] = {}
+    for one in {**valid, **{name: one for name, one in changed.items() if name not in problems}}.values():
+        groups.setdefault(limit_id(one), []).append(one)
+
+    for group in groups.values():
+        names = [one["id"] for one in group if one["id"] in changed and one["id"] not in problems]
+        if len(group) > 1 and names and (problem := _problem(group)):
+            problems |= dict.fromkeys(names, problem)
+    return problems
+
+
+def _problem(declarations: list[Declaration]) -> str | None:
+    try:
+        Pod.check(json.dumps(declarations))
+    except (TypeError, ValueError) as error:
+        return str(error)
+    return None
 
 
 class Declarations:
@@ -52,44 +75,39 @@ class Declarations:
 
     def update(self, models: Mapping[str, object], describe: Callable[[str], Declaration]) -> None:
         """Declares these deployments beside the known ones. `models` maps each one's name to that of its model."""
-        changed, problems = dict[str, Declaration](), dict[str, str]()
-
-        def attempt(action: Callable[[str], None], declarations: Iterable[Declaration]) -> bool:
-            listed = self._with_hints(declarations)
-            try:
-                action(json.dumps(listed))
-            except (TypeError, ValueError) as error:
-                problems.update({one["id"]: str(error) for one in listed if changed.pop(one["id"], None)})
-                return False
-            return True
-
+        changed = dict[str, Declaration]()
+        problems = dict[str, str]()
         for name in models:
             try:
                 if (one := describe(name)) != self.valid.get(name):
                     changed[name] = one
-                    attempt(Pod.check, [one])
             except ValueError as error:
                 problems[name] = str(error)
-        groups: dict[str, list[Declaration]] = {}
-        for one in (self.valid | changed).values():
-            groups.setdefault(limit_id(one), []).append(one)
-        for group in groups.values():
-            if len(group) > 1 and any(one["id"] in changed for one in group):
-                attempt(Pod.check, group)
-        # A change can still conflict with the deployments of another worker.
-        if not attempt(self._pod.declare, (self.valid | changed).values()):
+
+        problems |= problems_of(changed, self.valid)
+        changed = {name: one for name, one in changed.items() if name not in problems}
+        try:
+            self._pod.declare(json.dumps(self._with_hints((self.valid | changed).values())))
+        except (TypeError, ValueError) as error:
+            # A change can still conflict with the deployments of another worker.
+            problems |= dict.fromkeys(changed, str(error))
+            changed = {}
             self._pod.declare(json.dumps(self._with_hints(self.valid.values())))
 
         for name, problem in problems.items():
             if problem != self.problems.get(name):
+                verb = "would get" if self._pod.is_dry_run else "gets"
                 message = (
-                    "Invalid limit configuration: %s. The deployment %r of the model %r gets no requests until this is fixed."
+                    "Invalid limit configuration: %s. The deployment %r of the model %r %s no requests until this is fixed."
                 )
-                _log.error(message, problem, name, models[name])
+                _log.error(message, problem, name, models[name], verb)
         new = [one for name, one in changed.items() if _amounts(one) != _amounts(self.valid.get(name, {}))]
         if new:
             listed = "".join(f"\n  {models[one['id']]!r} (deployment {one['id']!r}): {_amounts(one)}" for one in new)
-            _log.warning("quotum now enforces these limits across all pods. By default, LiteLLM alone does not:%s", listed)
+            if self._pod.is_dry_run:
+                _log.warning("In this dry run, quotum counts these limits across all pods, but enforces none:%s", listed)
+            else:
+                _log.warning("quotum now enforces these limits across all pods. By default, LiteLLM alone does not:%s", listed)
         self.valid = self.valid | changed
         self.problems = {name: problem for name, problem in self.problems.items() if name not in models} | problems
 

@@ -39,6 +39,8 @@ class Middleware:
         try:
             await self.app(scope, socket.receive if socket else receive, observe)
         finally:
+            if scope["type"] == "http":
+                response.counted.end()
             if socket is not None:
                 socket.disconnect("abandoned")
             _refusals.current.reset(response_token)

@@ -8,12 +8,15 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from . import _preset
+
 __all__ = [
     "UNLIMITED",
     "check_budgets",
     "check_route",
     "counted_twice",
     "hint",
+    "ignored_preset",
     "is_out_of_range",
     "no_limit",
     "unlimited_kind",
@@ -74,6 +77,11 @@ def no_limit(what: str, written: Any, largest: int) -> None:
 
 def hint(why: str, advice: str) -> None:
     _warn(f"{why[0].upper()}{why[1:]}. {advice[0].upper()}{advice[1:]}.")
+
+
+def ignored_preset(config: Mapping[str, Any], running: str | None) -> None:
+    for warning in _preset.warnings(config, running):
+        _warn(warning)
 
 
 def counted_twice() -> None:

@@ -34,6 +34,7 @@ class ParallelLimits:
 
     def __init__(self, pod: Pod) -> None:
         self._is_fleet = pod.shares_parallel
+        self._is_dry_run = pod.is_dry_run
         self._choose = functools.lru_cache(maxsize=1_024)(pod.parallel_limit)
         self._default: Any = None
         # The limit under each `limit_id`, which also applies to the deployments that do not repeat it.
@@ -52,6 +53,11 @@ class ParallelLimits:
     def load(self, deployments: Iterable[Mapping[str, Any]]) -> None:
         """Takes in all deployments, and logs once if a value of LiteLLM's is not shared between pods."""
         self._read_default()
+        self.load_file(deployments, self._default)
+
+    def load_file(self, deployments: Iterable[Mapping[str, Any]], default: Any) -> None:
+        """Like `load`, with the router's default as it is written."""
+        self._default = default
         self._shared = {}
         for deployment in deployments:
             limit, advice = self._own(deployment)
@@ -85,7 +91,8 @@ class ParallelLimits:
         LiteLLM frees its slot a moment after quotum does. It would reject the next request, and start a cooldown.
         """
         limit = self.of(deployment)
-        if not isinstance(limit, int) or (router := _private.router()) is None or _terms(deployment).get("mode") == "observe":
+        is_observed = self._is_dry_run or _terms(deployment).get("mode") == "observe"
+        if not isinstance(limit, int) or is_observed or (router := _private.router()) is None:
             return
         counter = _private.parallel_counter(router, deployment)
         own = getattr(counter, _FIELD, None)

@@ -76,6 +76,7 @@ __all__ = [
     "router",
     "routers",
     "select_router",
+    "server_config",
     "spare_deployment",
     "steering",
     "stream_reader",
@@ -557,6 +558,13 @@ parallel_counter = _Question(
     lambda router, deployment: None,
     lambda router, deployment: router.registry().client(deployment, client_type="max_parallel_requests"),  # 1.109 and later
     lambda router, deployment: router._get_client(deployment=deployment, kwargs={}, client_type="max_parallel_requests"),
+)
+
+# The content of the server's config file.
+server_config: _Question[Mapping[str, Any]] = _Question(
+    "a preset in LiteLLM's config is not reported",
+    dict,
+    lambda: sys.modules["litellm.proxy.proxy_server"].proxy_config.get_config_state(),
 )
 
 _no_key_release = _Question("LiteLLM may briefly count a key's finished stream against max_parallel_requests", lambda: None)

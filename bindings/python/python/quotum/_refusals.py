@@ -12,7 +12,7 @@ from urllib.parse import quote
 import httpx
 import litellm
 
-from . import _caller_limits, _private, _remaining
+from . import _caller_limits, _private, _remaining, _reports
 from ._denied import Denied
 
 if TYPE_CHECKING:
@@ -99,6 +99,7 @@ class Response:
         # What to call if the request ends with an error status.
         self.on_error: list[Callable[[], None]] = []
         self.remaining = _remaining.Headers()
+        self.counted = _reports.ClientRequest()
         self._has_failed_briefly = False
         # The request's latest attempt. The task that reads a stream does not share the context of the one that sent it.
         self.attempt: SentAttempt | None = None
@@ -131,6 +132,8 @@ class Response:
                 ours = {name.encode(): value.encode() for name, value in headers_of(self.rejection).items()}
                 others = [it for it in message["headers"] if it[0].lower() not in {*ours, b"x-should-retry"}]
                 message = {**message, "status": 429, "headers": [*others, *ours.items()]}
+        if message["type"] == "http.response.start":
+            self.counted.status = message["status"]
         await self._send(message)
 
 

@@ -34,7 +34,7 @@ import litellm
 import openai.resources  # noqa: F401
 from litellm.integrations.custom_logger import CustomLogger
 
-from . import _callers, _caller_limits, _calls, _candidates, _declarations, _free_calls, _in_flight, _late, _middleware, _notices, _parallel, _payment, _private, _refusals, _request_body, _routers, _settlement, _shared_upstreams, _shutdown, _sizing, _stream_failures, _stream_finalizer, _stream_watch, _sync, _unreserved, _waiting, _watch, _websocket
+from . import _callers, _caller_limits, _calls, _candidates, _declarations, _free_calls, _in_flight, _late, _middleware, _notices, _parallel, _payment, _private, _refusals, _reports, _request_body, _routers, _settlement, _shared_upstreams, _shutdown, _sizing, _stream_failures, _stream_finalizer, _stream_watch, _sync, _unreserved, _waiting, _watch, _websocket
 from ._candidates import id_of as _id, order_of as _order
 from ._refusals import refusal as _refusal
 from ._denied import Denied
@@ -89,6 +89,7 @@ class Callback(CustomLogger):
         # Of each deployment: what is declared of it.
         self._limits: dict[str, tuple[Any, ...]] = {}
         self._declared = _declarations.Declarations(self.pod)
+        self._reporter = _reports.Reporter(self.pod)
         self._declaring = threading.RLock()
         self._deletions = _watch.Deletions()
         self._names: dict[str, str] = {}
@@ -118,6 +119,7 @@ class Callback(CustomLogger):
         # The server loads callbacks in each worker's own event loop, after the fork.
         # Its collector serves no requests, and must not take a pod's share from the container that does.
         if asyncio._get_running_loop() is not None and _routers.server() is not None and not _private.is_collector():
+            _notices.ignored_preset(_private.server_config(), self.pod.preset)
             _private.end_in_order()
             _shutdown.end_waiting_at_sigterm()
             self._watcher.start_in_loop()
@@ -158,7 +160,10 @@ class Callback(CustomLogger):
 
     def _declare_locked(self, deployments: Iterable[Mapping[str, Any]]) -> None:
         # Of two with one name, the later is the one that a request is about.
+        deployments = list(deployments)
         by_name = {self._name(deployment): deployment for deployment in deployments}
+        # The earlier is the one in the config. A request's copy of a wildcard has the model that its client wrote.
+        self._reporter.models = self._reporter.models | {self._name(one): str(one.get("model_name")) for one in reversed(deployments)}
         # The server may have started after this module was imported.
         _private.install_middleware(_middleware.Middleware)
         _notices.check_budgets(by_name.values(), _private.has_provider_budgets())
@@ -175,12 +180,13 @@ class Callback(CustomLogger):
         classes = {"priorities": _callers.priorities()} if self._holds_callers else {}
         hints = _shared_upstreams.hints({name: by_name[name] for name in models})
         self._declared.hints |= {name: hints.get(name) for name in models}
-        self._declared.update(models, lambda name: _declared(name, by_name[name], limits[name]) | classes)
+        self._declared.update(models, lambda name: _declared(name, by_name[name], limits[name]) | classes | {"model_name": self._reporter.models[name]})
         for hint in hints.values():
             _notices.hint(hint["why"], hint["resolve"])
         for name in sorted(paused - self._closed):
-            _log.warning("The deployment %r of the model %r has a limit of 0, so quotum sends it no requests.", name, by_name[name].get("model_name"))
-        self._closed = (self._closed - limits.keys()) | paused | self._declared.problems.keys()
+            _log.warning("The deployment %r of the model %r has a limit of 0, so quotum %s it no requests.", name, by_name[name].get("model_name"), "would send" if self.pod.is_dry_run else "sends")
+        if not self.pod.is_dry_run:
+            self._closed = (self._closed - limits.keys()) | paused | self._declared.problems.keys()
         self._limits.update(limits)
         self._is_declared = True
 
@@ -268,7 +274,9 @@ class Callback(CustomLogger):
         falls_back = router is not None and _private.falls_back(router, data)
         _waits.set(router is not None)
         _journey.set(journey := _waiting.Journey(self, router, data, falls_back))
-        if response is not None:
+        if response is not None and _takes_slot.get():
+            self._reporter.arrived(response.counted, user_api_key_dict, data.get("model"))
+        if response is not None and not self.pod.is_dry_run:
             response.remaining.pod, response.remaining.callers = self.pod, {}
             response.remaining.deployments = lambda: self._declarations_of(router, journey.call.model)
         payment, task = await self._pay(user_api_key_dict, data, call_type, falls_back), asyncio.current_task()
@@ -308,7 +316,8 @@ class Callback(CustomLogger):
         except Denied as denied:
             raise _refusal(model, denied) from None
         except Exception as error:
-            raise self._broken(model, error) from error
+            self._reject_for_error(model, error)
+            return None
 
     async def async_filter_deployments(
         self,
@@ -346,7 +355,7 @@ class Callback(CustomLogger):
             raise _refusal(model, denied) from None
         except Exception as error:
             if not _HAS_LAST_HOOK:
-                raise self._broken(model, error) from error
+                self._reject_for_error(model, error)
             if not self._is_passed_on:
                 self._is_passed_on = True
                 _log.warning("Cannot check limits before LiteLLM selects a deployment: %s. They are enforced afterwards (behind LiteLLM's pick), so a full deployment is not skipped.", error, exc_info=error)
@@ -362,7 +371,7 @@ class Callback(CustomLogger):
         except Denied as denied:
             raise _refusal(model, denied, in_retry_loop=True) from None
         except Exception as error:
-            raise self._broken(model, error) from error
+            self._reject_for_error(model, error)
 
     async def _filter(self, call: _candidates.Call) -> list[Any]:
         model, deployments, kwargs = call.model, call.deployments, call.kwargs
@@ -424,7 +433,7 @@ class Callback(CustomLogger):
             # Another deployment had room a moment ago: LiteLLM may try again.
             raise _refusal(model, denied, retry=asked[1] > 1, in_retry_loop=asked[1] > 1) from None
         except Exception as error:
-            raise self._broken(model, error) from error
+            self._reject_for_error(model, error)
 
     def pre_call_check(self, deployment: dict[str, Any]) -> None:
         try:
@@ -442,6 +451,8 @@ class Callback(CustomLogger):
         if (payment := _paying.get()) is not None:
             _private.carry(kwargs, _PAYING, payment.held)
         self._expect_stream(kwargs.get("litellm_logging_obj"), _attempt.get(), payment)
+        if _calls.is_request() and (response := _refusals.current.get()) is not None:
+            self._reporter.routed(response.counted, self._names.get(str(about.get("original_model_id") or about.get("id")), ""))
         try:
             return self._journey().changes.updated(self._names.get(str(about.get("original_model_id") or about.get("id")), ""), kwargs)
         except Denied as denied:
@@ -458,7 +469,10 @@ class Callback(CustomLogger):
         # A cycle through the logging object would keep the request's body in memory.
         find_response = weakref.ref(response) if response is not None else lambda: None
 
+        event = log.model_call_details
+
         def on_error(error: BaseException) -> None:
+            self._report_failure(event, error)
             if (http := find_response()) is not None:
                 http.attempt_failed(error)
             if attempt is not None:
@@ -534,7 +548,7 @@ class Callback(CustomLogger):
         except Denied as denied:
             raise _refusal(model, denied, retry=has_choice, in_retry_loop=has_choice) from None
         except Exception as error:
-            raise self._broken(model, error) from error
+            self._reject_for_error(model, error)
 
     def _size_when_sent(self, kwargs: dict[str, Any], call_type: Any, embeds: bool) -> _sizing.Size:
         """LiteLLM announces a call with MCP servers twice: as it came, and with their tools."""
@@ -554,6 +568,7 @@ class Callback(CustomLogger):
         """The last that LiteLLM calls before it connects. It listens to no refusal here, so what lay too
         long since the hook above is charged where it arrives, whether there is room or not.
         """
+        self._reporter.sent(kwargs)
         if (number := _sync.written(kwargs)) is not None:
             kwargs[_STASH], kwargs[_LEARNS], kwargs[_SYNC] = number, True, True
             return
@@ -594,6 +609,8 @@ class Callback(CustomLogger):
             name = self._unfiltered(number, kwargs)
             return self._as_turn(await self._reserve(name, number, api, body, True) if name else _Attempt(0, "", math.inf))
         except (ValueError, RuntimeError) as error:
+            if self.pod.is_dry_run:
+                return self._as_turn(_Attempt(0, "", math.inf))
             raise Denied(f"the limits cannot be checked: {error}", reason="unreachable", retry_after=1.0) from error
         finally:
             _paying.set(payment)
@@ -638,12 +655,15 @@ class Callback(CustomLogger):
             return Denied(f"the limits cannot be checked: {problem}", deployment=name, reason="unreachable", retry_after=1.0)
         return Denied(f"deployment {json.dumps(name)} has a limit of 0. Raise it to send requests there.", deployment=name, reason="too_large")
 
-    def _broken(self, model: str, error: Exception) -> Exception:
-        """An error of our own must not let a request pass, nor look like LiteLLM's."""
+    def _reject_for_error(self, model: str, error: Exception) -> None:
+        """An error of our own must not let a request pass, except in a dry run, nor look like LiteLLM's."""
         if isinstance(error, litellm.RateLimitError):
-            return error
+            raise error
+        if self.pod.is_dry_run:
+            _log.error("Would have rejected a request because its limits could not be checked: %s", error, exc_info=error)
+            return
         _log.error("Rejected a request because its limits could not be checked: %s", error, exc_info=error)
-        return _refusal(model, Denied(f"the limits cannot be checked: {error}", reason="unreachable", retry_after=1.0))
+        raise _refusal(model, Denied(f"the limits cannot be checked: {error}", reason="unreachable", retry_after=1.0)) from error
 
     # --- after the call: settle
 
@@ -687,9 +707,16 @@ class Callback(CustomLogger):
         if _private.carried(kwargs, _SYNC):
             number, error = _private.carried(kwargs, _STASH), kwargs.get("exception")
             if not _stream_failures.is_watched(kwargs, number):
+                self._report_failure(kwargs, error)
                 self._tell(self._sync_attempt(kwargs), error)
                 self.pod.ended(number, _outcome(error))
             _sync.release(number)
+
+    def _name_in_event(self, event: Mapping[str, Any]) -> str:
+        return self._names.get(str(_private.deployment_of_event(event)), "")
+
+    def _report_failure(self, event: Mapping[str, Any], error: BaseException | None) -> None:
+        self._reporter.failed(self._name_in_event(event), event, error)
 
     def _sync_attempt(self, event: Mapping[str, Any]) -> _Attempt:
         return _Attempt(_private.carried(event, _STASH), self._names.get(_private.deployment_of_event(event), ""), math.inf)
@@ -708,6 +735,7 @@ class Callback(CustomLogger):
                     _log.error("A request of type %s reached %s unlimited (without a limit check), because LiteLLM called no hook before sending it. Its usage is charged afterwards.", logged.get("call_type"), name)
             _settlement.settle_logged_deployment(self.pod, kwargs, response_obj)
             _settlement.settle_logged_callers(self.pod, kwargs, response_obj)
+            self._reporter.served(self._name_in_event(kwargs), kwargs, response_obj)
         except Exception:
             _log.exception("Cannot read the token usage of a response. Its full reservation stays charged.")
 
@@ -735,6 +763,8 @@ class Callback(CustomLogger):
         if (socket := _websocket.current.get()) is not None and "websocket" in request_data:
             socket.disconnect(_outcome(exception))
         is_ours = "x-quotum-refused-by" in (getattr(exception, "headers", None) or ())
+        if not is_ours:
+            self._report_failure(_private.log_entry(request_data), exception)
         if not is_ours and _calls.is_request() and (response := _refusals.current.get()) is not None:
             response.attempt_failed(exception)
         if payment is not None and not is_ours:
@@ -770,6 +800,9 @@ class Callback(CustomLogger):
             _caller_limits.end(self.pod, _held(payment), "rejected")
         _paying.set(None)
         if response is not None:
+            if _refusals.is_caller_rejection(original_exception):
+                # LiteLLM's own limiter may have rejected it before the first hook.
+                self._reporter.arrived(response.counted, user_api_key_dict, request_data.get("model"))
             await response.failed_with(original_exception, self._journey().has_cooldown)
 
 

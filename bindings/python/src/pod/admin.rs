@@ -75,6 +75,10 @@ impl AdminPod for Owner {
         let owner = std::process::id();
         status.pod = Some(Workers { owner, workers, open: self.book.open(), late: self.book.late_count() });
         status.hints = self.book.hints();
+
+        for limit in &mut status.limits {
+            limit.models = self.book.model_names(limit.deployments.as_deref().unwrap_or_default());
+        }
     }
 }
 

@@ -14,11 +14,11 @@ use quotum::layer::admission::callers::CallerAdmission;
 use quotum::layer::admission::deployment::Deployment;
 use quotum::layer::admission::metrics::Metrics;
 use quotum::layer::admission::selector::{Granted, Rejection, Selector};
-use quotum::layer::parts::{CallerEstimates, Charge, Observation, Settle};
+use quotum::layer::parts::{CallerEstimates, Charge, Observation, Owner, Settle};
 use quotum::layer::{Observer, Reserve};
 use quotum::ledger::{UsageSnapshot, WindowLength};
 use quotum::telemetry::Trouble;
-use quotum::{Builder, Claim, Handle, Limiter, Unit};
+use quotum::{Builder, Claim, Handle, Limiter, Slot, Unit};
 use serde_json::Value;
 
 use super::context::{Candidate, Payment, ReservationContext, refusal};
@@ -256,6 +256,14 @@ impl Book {
             .collect()
     }
 
+    /// Returns the names under which clients ask for these deployments, without repetitions.
+    pub(super) fn model_names(&self, ids: &[String]) -> Vec<String> {
+        let served = self.configured.read().ignore_poison();
+        let declared = ids.iter().filter_map(|id| served.deployments.get(id));
+        let names = declared.map(|(declared, _)| declared.model_name.clone()).filter(|name| !name.is_empty());
+        Vec::from_iter(BTreeSet::from_iter(names))
+    }
+
     /// Returns the declared deployments' hints, without repetitions.
     pub(super) fn hints(&self) -> Vec<Trouble> {
         let served = self.configured.read().ignore_poison();
@@ -328,6 +336,9 @@ impl Book {
 
         let asked = ReservationContext::new(&granted, request);
         let until = asked.until(granted.permit.reserved_at());
+        if granted.slot.as_ref().is_some_and(Slot::is_over_limit) {
+            self.metrics.would_refuse(&Owner::Deployment(deployment.as_str().into()), None);
+        }
         match self.insert_charge(asked.charge(granted.permit, &self.observer), Some(asked), None, worker) {
             Some(id) => {
                 let slot = granted.slot.map(|slot| self.slot_table.hold(slot, worker));
@@ -341,7 +352,7 @@ impl Book {
     /// the rest of the minute in which a crashed worker's usage was lost.
     pub(super) fn callers_blocked(&self) -> Option<Refusal> {
         let until = self.no_callers_before.load(Ordering::Relaxed);
-        if until == 0 {
+        if until == 0 || self.limiter().is_dry_run() {
             return None;
         }
 

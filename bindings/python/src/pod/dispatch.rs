@@ -3,15 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quotum::Slot;
 use quotum::layer::admission::choose::{BURST_WAIT, STEP_WAIT};
 use quotum::pod::terms::Terms;
+use quotum::telemetry::DryRun;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::admin::Owner;
 use super::book::Book;
 use super::direct;
 use super::feedback::{Head, PAUSE_WAIT};
-use super::message::{Call, OWNER_WORKER, Refusal, Reply, WorkerRequest};
+use super::message::{Call, OWNER_WORKER, Refusal, Reply, SlotTarget, WorkerRequest};
 use super::shared::{LEFT, OWNER_TIMEOUT, Role, Shared};
 use super::slots::ROUND_TRIP;
 use crate::draining::unless_draining;
@@ -26,7 +28,14 @@ impl Shared {
     /// Sends a request to the worker that runs the pod's limiter, which may be this one. Waits briefly if no worker
     /// runs it yet.
     pub(super) async fn request(self: &Arc<Self>, ask: WorkerRequest) -> Reply {
-        unless_draining(self.deliver(ask)).await.unwrap_or_else(|refusal| Reply::Refused(*refusal))
+        let in_dry_run = self.settings.is_dry_run.then(|| unreserved_grant(&ask)).flatten();
+        let reply = unless_draining(self.deliver(ask)).await.unwrap_or_else(|refusal| Reply::Refused(*refusal));
+
+        // No limit rejects a request in a dry run, but the owner may be missing or stopping.
+        match reply {
+            Reply::Refused(_) => in_dry_run.unwrap_or(reply),
+            reply => reply,
+        }
     }
 
     /// Has the owner move the reservations of a late request. It does so before it handles their settlement.
@@ -110,6 +119,16 @@ impl Shared {
         Reply::Wrong(format!("the worker that runs this pod's limiter could not take in the limits of {deployment:?}"))
     }
 
+    /// Counts a request that only got its slot because the limit is observed.
+    fn count_if_over_limit(&self, slot: &Slot, target: &SlotTarget) {
+        let dry_run = self.telemetry.dry_run();
+        match target {
+            _ if !slot.is_over_limit() => {}
+            SlotTarget::Deployment(id) => dry_run.count_deployment(id, DryRun::SLOTS),
+            SlotTarget::Caller { each, .. } => dry_run.count_unnamed(each, DryRun::SLOTS, 1),
+        }
+    }
+
     /// Handles a worker's request in the owner, the one worker process that runs the pod's limiter.
     pub(super) async fn handle_request(self: &Arc<Self>, book: &Arc<Book>, ask: WorkerRequest, worker: u64) -> Reply {
         let slots = book.slot_table();
@@ -126,7 +145,10 @@ impl Shared {
             WorkerRequest::Reserve(request) => book.reserve(request, worker).await,
             WorkerRequest::Pay { request, payers } => book.reserve_for_callers(request, payers, worker).await,
             WorkerRequest::Room(request) => book.with_capacity_for(request).await,
-            WorkerRequest::Settle { id, end, unreserved, stopped } => {
+            WorkerRequest::Settle { id, end, unreserved, stopped, report } => {
+                if let Some(report) = report {
+                    report.record(&self.telemetry);
+                }
                 if let Some(usage) = unreserved {
                     book.charge(&usage);
                 }
@@ -155,7 +177,10 @@ impl Shared {
             },
             WorkerRequest::AcquireSlot { target, wait } => {
                 match target.acquire(&book.limiter(), &slots.callers, wait).await {
-                    Ok(slot) => Reply::Slot { id: slots.hold(slot, worker) },
+                    Ok(slot) => {
+                        self.count_if_over_limit(&slot, &target);
+                        Reply::Slot { id: slots.hold(slot, worker) }
+                    }
                     Err(reply) => *reply,
                 }
             }
@@ -182,4 +207,21 @@ impl Shared {
             WorkerRequest::Direct(Call::Standings(target)) => direct::standings(&book.limiter(), target),
         }
     }
+}
+
+/// Returns the reply that admits a request without reserving anything, if it asks for a reservation.
+fn unreserved_grant(ask: &WorkerRequest) -> Option<Reply> {
+    Some(match ask {
+        WorkerRequest::Reserve(request) => {
+            let deployment = request.levels.iter().flatten().next()?.clone();
+            Reply::Granted { id: 0, deployment, until: f64::MAX, slot: None }
+        }
+        WorkerRequest::Room(request) => Reply::Room(request.levels.concat()),
+        WorkerRequest::Pay { .. } => Reply::Paid { id: 0 },
+        WorkerRequest::AcquireSlot { .. } => Reply::Slot { id: 0 },
+        WorkerRequest::Direct(Call::Reserve { .. } | Call::Meter(_)) => {
+            Reply::Reserved { id: 0, waited: Duration::ZERO, until: None, slot: None }
+        }
+        _ => return None,
+    })
 }

@@ -12,6 +12,7 @@ use quotum::{Claim, Unit, Usd};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::report::Report;
 use crate::quota::{Amount, Quota, Standing, USD};
 
 /// The unit of a limit on requests in flight, as rejections report it.
@@ -44,6 +45,9 @@ pub(crate) struct Declared {
     /// The OpenAI model name, or empty if the model is not known to be OpenAI's.
     #[serde(default)]
     pub(crate) model: String,
+    /// The name under which clients ask for it.
+    #[serde(default)]
+    pub(crate) model_name: String,
     /// The deployment's `base_model` and `model` settings in LiteLLM.
     #[serde(default)]
     pub(crate) model_ids: Vec<String>,
@@ -229,6 +233,9 @@ pub(crate) enum WorkerRequest {
         /// Replaces `end` for a caller's reservation. Owners up to 0.4.0 ignore it.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         stopped: Option<StoppedStream>,
+        /// An event for the metrics. Owners up to 0.7.0 ignore it.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        report: Option<Report>,
     },
     /// Reports that a request is being sent too late for the window in which it was reserved, so that the reservation
     /// is moved to the current one.
@@ -313,7 +320,7 @@ impl Reply {
     pub(crate) fn refund_request(&self) -> Option<WorkerRequest> {
         match *self {
             Self::Granted { id, .. } | Self::Paid { id } | Self::Reserved { id, .. } if id != 0 => {
-                Some(WorkerRequest::Settle { id, end: End::Refund, unreserved: None, stopped: None })
+                Some(WorkerRequest::Settle { id, end: End::Refund, unreserved: None, stopped: None, report: None })
             }
             _ => None,
         }

@@ -27,6 +27,7 @@ pub(crate) mod message;
 pub(crate) mod metered;
 mod paid;
 pub(crate) mod python;
+mod report;
 mod scratch;
 mod shared;
 pub(crate) mod slots;

@@ -46,6 +46,7 @@ impl Book {
 
         let found = payers.iter().map(|payer| payer.find(&limiter, &self.estimates)).collect::<Result<Vec<_>, _>>();
         let payers = match found {
+            Ok(observed) if limiter.is_dry_run() => Payers { observed, ..Payers::default() },
             Ok(enforced) => Payers { enforced, ..Payers::default() },
             Err(why) => return Reply::Wrong(why),
         };
@@ -55,8 +56,9 @@ impl Book {
         let demand = declared_output.map_or(demand, |output| demand.with_declared_output(output));
         let is_strict = meters.iter().any(|(_, is_strict)| *is_strict);
 
-        // A probe that fails is repeated as a request, which must count once.
-        let metrics: &dyn Metrics = if request.is_probe { &() } else { &*self.metrics };
+        // A probe that fails is repeated as a request, which must count once. In a dry run, none fails.
+        let is_repeatable = request.is_probe && !limiter.is_dry_run();
+        let metrics: &dyn Metrics = if is_repeatable { &() } else { &*self.metrics };
         let mut callers = CallerAdmission::of(&payers, demand, Vec::new(), metrics);
         let refuse = |rejection: Rejection<'_>| self.refuse_callers(&payers, rejection, &request);
         // A request that was queued before resumes through a selector, which needs a deployment. The stand-in has no

@@ -24,6 +24,7 @@ use super::lease::Lease;
 use super::member::not_reserved;
 use super::message::{Call, SlotTarget, StoppedStream, Target};
 use super::message::{End, OWNER_WORKER, Outcome, Payer, Reply, Request, Unreserved, WorkerRequest};
+use super::report::Report as RequestReport;
 use super::scratch::Worker;
 use super::shared::{LEFT, Role, Shared};
 use crate::background::{self, Pending};
@@ -52,6 +53,8 @@ impl Pod {
     const MAX_AMOUNT: u64 = quotum::Quota::MAX_AMOUNT;
     #[classattr]
     const MAX_PARALLEL_REQUESTS: u32 = quotum::MAX_PARALLEL_REQUESTS;
+    #[classattr]
+    const PRESET_SUGGESTION: &'static str = quotum::pod::preset::SUGGESTION;
 
     /// Reads settings from the environment. Starts no background work. `repays_overruns` applies to the whole pod while
     /// this worker runs its limiter. Its default is the preset's, or else true.
@@ -69,6 +72,18 @@ impl Pod {
         let shares_parallel =
             quotum::pod::settings::parallel(&environment).map_err(|error| PyValueError::new_err(error.to_string()))?;
         Ok(Self { shared: Shared::new(settings, identity, None), started: Mutex::default(), shares_parallel })
+    }
+
+    /// Whether `QUOTUM_DRY_RUN` is set.
+    #[getter]
+    fn is_dry_run(&self) -> bool {
+        self.shared.settings.is_dry_run
+    }
+
+    /// The name of the preset, if `QUOTUM_PRESET` is set.
+    #[getter]
+    fn preset(&self) -> Option<&'static str> {
+        self.shared.settings.preset.map(quotum::Preset::name)
     }
 
     /// Chooses a deployment's limit on requests in flight from a JSON list of three values: those of
@@ -116,6 +131,13 @@ impl Pod {
         let builder = declared.iter().try_fold(quotum::Limiter::builder(), |builder, one| one.add_to(builder));
         let builder = builder.map_err(PyValueError::new_err)?;
         builder.build().map(drop).map_err(|error| PyValueError::new_err(error.to_string()))
+    }
+
+    /// Raises `ValueError` unless each deployment in a JSON list has a valid `model_info.quotum`. It needs no limit.
+    #[staticmethod]
+    fn check_terms(deployments: &str) -> PyResult<()> {
+        let declared = declared::parse(deployments).map_err(PyValueError::new_err)?;
+        declared.iter().try_for_each(|one| one.read_terms().map(drop)).map_err(PyValueError::new_err)
     }
 
     /// Sets the deployments and their limits, given as a JSON list. The first call also starts the pod's limiter, or
@@ -297,9 +319,31 @@ impl Pod {
             Role::Owner(book) => book.charge(&usage),
             Role::Guest(link) => {
                 // No reservation has id 0, so the owner only charges `unreserved`.
-                link.send(WorkerRequest::Settle { id: 0, end: End::Keep, unreserved: Some(usage), stopped: None })
+                link.send(WorkerRequest::Settle {
+                    id: 0,
+                    end: End::Keep,
+                    unreserved: Some(usage),
+                    stopped: None,
+                    report: None,
+                })
             }
             Role::Disconnected(why) => tracing::warn!("{} tokens were not charged: {why}", tokens[3]),
+        }
+        Ok(())
+    }
+
+    /// Records an event of a request, given as JSON, in the pod's metrics.
+    fn report(&self, report: &str) -> PyResult<()> {
+        let report: RequestReport =
+            serde_json::from_str(report).map_err(|error| PyValueError::new_err(error.to_string()))?;
+
+        match self.shared.role() {
+            Role::Owner(_) => report.record(&self.shared.telemetry),
+            Role::Guest(link) => {
+                let report = Some(report);
+                link.send(WorkerRequest::Settle { id: 0, end: End::Keep, unreserved: None, stopped: None, report });
+            }
+            Role::Disconnected(_) => {}
         }
         Ok(())
     }
@@ -337,7 +381,9 @@ impl Pod {
         let end = End::Outcome(Outcome::Unreported);
         match self.shared.role() {
             Role::Owner(book) => book.settle_stopped(id, stream),
-            Role::Guest(link) => link.send(WorkerRequest::Settle { id, end, unreserved: None, stopped: Some(stream) }),
+            Role::Guest(link) => {
+                link.send(WorkerRequest::Settle { id, end, unreserved: None, stopped: Some(stream), report: None })
+            }
             Role::Disconnected(_) => {}
         }
     }
@@ -491,9 +537,13 @@ where
 fn settle(shared: &Shared, id: u64, outcome: Outcome) {
     match shared.role() {
         Role::Owner(book) => book.settle(id, End::Outcome(outcome)),
-        Role::Guest(link) => {
-            link.send(WorkerRequest::Settle { id, end: End::Outcome(outcome), unreserved: None, stopped: None })
-        }
+        Role::Guest(link) => link.send(WorkerRequest::Settle {
+            id,
+            end: End::Outcome(outcome),
+            unreserved: None,
+            stopped: None,
+            report: None,
+        }),
         // The worker that ran the limiter is gone, so the reservation stays charged.
         Role::Disconnected(_) => {}
     }

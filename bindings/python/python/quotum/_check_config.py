@@ -1,0 +1,139 @@
+"""`python -m quotum check-config`: checks LiteLLM's config file with the code that the callback runs at its start.
+
+Invariant: it contacts nothing, and needs no provider's key.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+__all__ = ["Findings", "check"]
+
+_VARIABLE = "os.environ/"
+
+
+@dataclass
+class Findings:
+    problems: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+    # The number of deployments that have a limit.
+    limited: int = 0
+
+
+def check(path: Path) -> Findings:
+    """Raises ValueError if the file cannot be read, or if a variable of quotum is invalid."""
+    config = _read_with_includes(path)
+    for name, value in _mapping(config, "environment_variables").items():
+        if (resolved := _resolve(value)) is not None:
+            os.environ[str(name)] = str(resolved)
+    config = _resolve(config)
+
+    # These imports come late, because they read the variables. LiteLLM would also download its prices.
+    os.environ["LITELLM_LOCAL_MODEL_COST_MAP"] = "True"
+    from . import _preset
+    from .litellm import handler
+
+    findings = Findings(warnings=_preset.warnings(config, handler.pod.preset))
+    if handler.pod.preset is None and not findings.warnings:
+        findings.warnings.append(handler.pod.PRESET_SUGGESTION)
+    _check_deployments(config, findings)
+    return findings
+
+
+def _check_deployments(config: Mapping[str, Any], findings: Findings) -> None:
+    from . import _declarations, _parallel
+    from .litellm import _declared, _is_limited, _is_paused, _limits, handler
+
+    deployments = _deployments(config)
+    parallel = _parallel.ParallelLimits(handler.pod)
+    parallel.load_file(deployments.values(), _mapping(config, "router_settings").get("default_max_parallel_requests"))
+
+    settings = _mapping(config, "litellm_settings")
+    priorities = {name: settings.get(name) for name in ("priority_reservation", "priority_reservation_settings")}
+    classes = {"priorities": priorities} if handler._holds_callers else {}
+
+    limited = {}
+    for name, deployment in deployments.items():
+        limits = _limits(deployment, parallel)
+        try:
+            declaration = _declared(name, deployment, limits) | classes
+            handler.pod.check_terms(json.dumps([declaration]))
+        except (TypeError, ValueError) as error:
+            findings.problems.append(str(error))
+            continue
+        if _is_limited(limits) and not _is_paused(limits):
+            limited[name] = declaration
+
+    findings.problems += dict.fromkeys(_declarations.problems_of(limited, {}).values())
+    findings.limited = len(limited)
+
+
+def _deployments(config: Mapping[str, Any]) -> dict[str, Mapping[str, Any]]:
+    """Returns the entries of `model_list`, each under a name by which its author can find it."""
+    entries = config.get("model_list") or []
+    if not isinstance(entries, list):
+        raise ValueError("model_list must be a list")
+
+    deployments: dict[str, Mapping[str, Any]] = {}
+    for number, entry in enumerate(entries, 1):
+        if not isinstance(entry, Mapping):
+            raise ValueError(f"entry {number} of model_list must be a mapping")
+        about = _mapping(entry, "model_info")
+        name = str(about.get("id") or f"{entry.get('model_name')} (entry {number} of model_list)")
+        deployments[name] = {**entry, "litellm_params": _mapping(entry, "litellm_params"), "model_info": {**about, "id": name}}
+    return deployments
+
+
+def _read_with_includes(path: Path) -> dict[str, Any]:
+    """As in LiteLLM, an included file extends the lists of the main file, and replaces its other sections."""
+    config = _read(path)
+    includes = config.pop("include", None) or []
+    if not isinstance(includes, list):
+        raise ValueError("include must be a list of files")
+
+    for name in includes:
+        for key, value in _read(path.parent / str(name)).items():
+            is_extended = isinstance(value, list) and isinstance(config.get(key), list)
+            config[key] = config[key] + value if is_extended else value
+    return config
+
+
+def _read(path: Path) -> dict[str, Any]:
+    import yaml  # type: ignore[import-untyped]
+
+    try:
+        config = yaml.safe_load(path.read_bytes())
+    except OSError as error:
+        raise ValueError(f"cannot read {path}: {error.strerror}") from None
+    except yaml.YAMLError as error:
+        # The error's own text quotes the line, which may have a key.
+        mark = getattr(error, "problem_mark", None)
+        place = f"{path}:{mark.line + 1}" if mark else str(path)
+        raise ValueError(f"{place} is not valid YAML: {getattr(error, 'problem', None) or type(error).__name__}") from None
+
+    if not isinstance(config, dict):
+        raise ValueError(f"{path} is not a config of LiteLLM, which has sections such as model_list")
+    return config
+
+
+def _mapping(parent: Mapping[str, Any], name: str) -> Mapping[str, Any]:
+    section = parent.get(name) or {}
+    if not isinstance(section, Mapping):
+        raise ValueError(f"{name} must be a mapping")
+    return section
+
+
+def _resolve(value: Any) -> Any:
+    """Replaces each `os.environ/NAME` with the value of that variable, or with None."""
+    if isinstance(value, Mapping):
+        return {key: _resolve(part) for key, part in value.items()}
+    if isinstance(value, list):
+        return [_resolve(part) for part in value]
+    if isinstance(value, str) and value.startswith(_VARIABLE):
+        return os.environ.get(value.removeprefix(_VARIABLE))
+    return value

@@ -1,0 +1,82 @@
+"""`python -m quotum check-config`, which stops a rollout of a LiteLLM config that the callback would reject."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+os.environ["LITELLM_LOCAL_MODEL_COST_MAP"] = "True"  # Otherwise importing LiteLLM downloads its price list.
+
+from quotum.__main__ import main
+
+
+def entry(params, terms="{}"):
+    return f"  - {{ model_name: gpt, litellm_params: {{ model: gpt-4o, {params} }}, model_info: {{ quotum: {terms} }} }}\n"
+
+
+@pytest.fixture
+def check(tmp_path, capsys):
+    def check(text, encoding="utf-8"):
+        (tmp_path / "config.yaml").write_text(text, encoding)
+        code = main(["check-config", str(tmp_path / "config.yaml")])
+        return code, "".join(capsys.readouterr())
+
+    return check
+
+
+@pytest.mark.parametrize(
+    ("entries", "expected"),
+    [
+        (entry("tpm: 100000", "{ provider: openai, edge: 2s }"), "edge"),
+        (entry("tpm: 100000", "{ provder: openai }"), "provder"),
+        (entry("tpm: 100000", "openai"), "entry 1 of model_list"),
+        (entry("tpm: 1") + entry("api_key: k", "{ wait: soon }"), "entry 2 of model_list"),
+        (entry("rpm: 0", "{ wait: soon }"), "wait"),
+        (entry("tpm: many"), "tpm: 'many' is not a whole number"),
+        (entry("tpm: 10", "{ limit_id: a }") + entry("tpm: 20", "{ limit_id: a }"), "entry 2 of model_list"),
+        (entry("tpm: 10", "{ max_parallel_requests: lots }"), "max_parallel_requests"),
+        ("  - { api_key: sk-secret, [ }\n", "config.yaml:2 is not valid YAML"),
+        ("  - gpt\n", "entry 1 of model_list must be a mapping"),
+    ],
+)
+def test_an_invalid_file_fails_with_the_cause(check, entries, expected):
+    code, output = check(f"model_list:\n{entries}")
+    assert code == 1
+    assert expected in output
+    assert "sk-secret" not in output
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_a_valid_file_passes_without_its_keys(check, encoding):
+    entries = entry("tpm: 100000, api_key: os.environ/UNSET", "{ provider: openai }") + entry("rpm: 0") + entry("api_key: k")
+    code, output = check(f"model_list:\n{entries}", encoding)
+    assert code == 0
+    assert "Deployments with limits: 1." in output
+    assert "No preset is set" in output
+
+
+def test_included_files_and_variables_are_read(check, tmp_path, monkeypatch):
+    (tmp_path / "more.yaml").write_text("model_list:\n" + entry("tpm: os.environ/TEAM_TPM"))
+    text = f"include: [more.yaml]\nmodel_list:\n{entry('tpm: 1')}"
+
+    monkeypatch.setenv("TEAM_TPM", "5000")
+    assert "Deployments with limits: 2." in check(text)[1]
+    monkeypatch.setenv("TEAM_TPM", "5k")
+    assert check(text)[0] == 1
+
+
+@pytest.mark.parametrize(
+    "setting", ["preset: whole_limit", "quotum: { preset: whole_limit }", "litellm_settings: { preset: whole_limit }"]
+)
+def test_a_preset_in_the_file_is_reported(check, setting):
+    code, output = check(f"{setting}\nmodel_list: []")
+    assert code == 0
+    assert "Set the variable QUOTUM_PRESET=whole_limit" in output
+
+
+def test_the_files_own_variables_apply(tmp_path):
+    (tmp_path / "config.yaml").write_text("preset: whole_limit\nenvironment_variables: { QUOTUM_PRESET: whole_limit }")
+    command = [sys.executable, "-m", "quotum", "check-config", "config.yaml"]
+    output = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True).stdout
+    assert output == "config.yaml is valid. Deployments with limits: 0.\n"
