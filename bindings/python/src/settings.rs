@@ -153,6 +153,10 @@ impl Settings {
 /// # Errors
 /// If one of them is invalid.
 pub(crate) fn builder() -> Result<Builder, String> {
+    // A dry run logs its warning as soon as the variable is read.
+    if settings::dry_run(&environment) == Ok(true) {
+        crate::background::start_log();
+    }
     settings::builder(&environment).map_err(|error| error.to_string())
 }
 

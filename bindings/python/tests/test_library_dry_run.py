@@ -1,6 +1,8 @@
 """`QUOTUM_DRY_RUN` in the Python library."""
 
 import json
+import subprocess
+import sys
 import urllib.request
 import uuid
 
@@ -34,6 +36,13 @@ def test_no_limit_rejects(monkeypatch, joins):
             with urllib.request.urlopen(f"http://127.0.0.1:{port}/status") as response:
                 counts = {one["limit"]: one["count"] for one in json.load(response)["would_refuse"]}
             assert counts == {"rate": 1, "tokens per 365d": 1, "parallel_requests": 1}
+
+
+def test_a_limiter_that_never_joins_warns_too(monkeypatch):
+    monkeypatch.setenv("QUOTUM_DRY_RUN", "true")
+    script = "import quotum; quotum.Limiter({'m': {'tpm': 10}})"
+    log = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True).stderr
+    assert log.count("This is a dry run") == 1
 
 
 def test_an_invalid_value_is_named(monkeypatch):
