@@ -141,7 +141,7 @@ impl Fleet {
         // without the preset have run in the window.
         let has_new_pod = self.pods.iter().any(|pod| cut.lasts.contains(&pod.runs.start));
         if has_new_pod || self.whole_limit_from > Some(span.start) {
-            return if overlaps { owned } else { 0.0 };
+            return if overlaps { owned + (usage.before - allowed).max(0.0) } else { 0.0 };
         }
         let left = if limit.shape == Shape::InFlight { released } else { released - usage.before };
         owned.min(left).min(usage.served).max(0.0)
