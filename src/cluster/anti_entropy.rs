@@ -1,11 +1,14 @@
-//! Anti-entropy with the chitchat gossip crate. It is a second, slower path for *rosters* (a
-//! replica's list of members) and *rows* (a replica's usage and transfer totals for one quota and window).
+//! Anti-entropy with the chitchat gossip crate.
+//!
+//! It is a second, slower path for *rosters* (a replica's list of members), *rows* (a replica's usage and transfer
+//! totals for one quota and window) and pauses. It is the only path for learned limits, absences, summaries of the
+//! config, clock steps and the announcement of the wire version.
 //!
 //! This is the only module that uses chitchat directly. It returns bytes to send, accepts bytes from authenticated
 //! frames, and decodes the values that peers publish.
 //!
-//! Invariant: correctness never depends on chitchat. Its values are merged like any other message, its liveness view is
-//! not used, and if its task dies it is restarted while everything else keeps running.
+//! Invariant: chitchat never decides who is a member or what a replica may spend. Its values are merged like any other
+//! message, nothing reads its failure detector, and if its task dies it is restarted while everything else keeps running.
 //!
 //! Every chitchat key is fixed, ASCII and never deleted. A key that starts with a non-ASCII character panics every
 //! peer, and tombstone collection wipes a peer's map (docs/decisions/0001-chitchat-0.11.md).
@@ -71,7 +74,7 @@ pub(crate) struct Identity {
 }
 
 /// An instance of the chitchat gossip library, which repairs lost updates. It is restarted if it stops.
-pub(crate) struct Membership {
+pub(crate) struct AntiEntropy {
     identity: Identity,
     interval: Duration,
     outgoing: mpsc::Sender<(SocketAddr, Vec<u8>)>,
@@ -151,7 +154,7 @@ pub(crate) enum Event {
     Started,
 }
 
-impl Membership {
+impl AntiEntropy {
     /// Starts chitchat.
     pub(crate) async fn start(identity: Identity, interval: Duration) -> Self {
         let (outgoing, sent) = mpsc::channel(QUEUE_CAPACITY);
@@ -390,15 +393,15 @@ impl Membership {
     }
 }
 
-impl Drop for Membership {
+impl Drop for AntiEntropy {
     fn drop(&mut self) {
         self.stop();
     }
 }
 
-impl fmt::Debug for Membership {
+impl fmt::Debug for AntiEntropy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Membership")
+        f.debug_struct("AntiEntropy")
             .field("identity", &self.identity)
             .field("running", &self.is_running())
             .finish_non_exhaustive()

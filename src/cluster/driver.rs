@@ -16,7 +16,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tracing::{debug, info, warn};
 
-use super::anti_entropy::{Event, INTERVALS, Membership};
+use super::anti_entropy::{AntiEntropy, Event, INTERVALS};
 use super::discovery::{Answer, DiscoveryPoller, Unanswered};
 use super::events;
 use super::expired::Expired;
@@ -74,7 +74,7 @@ pub(crate) struct Parts<N: Net> {
     pub(crate) socket: N::Socket,
     pub(crate) frames: Frames,
     pub(crate) inbox: Inbox,
-    pub(crate) membership: Membership,
+    pub(crate) anti_entropy: AntiEntropy,
     pub(crate) poller: DiscoveryPoller,
     pub(crate) commands: mpsc::Receiver<Command>,
     pub(crate) keys: watch::Receiver<KeyRing>,
@@ -115,7 +115,7 @@ enum Wake {
     Work,
     Deadline,
     Directory(Result<Answer, Unanswered>),
-    Membership(Event),
+    AntiEntropy(Event),
     Datagram(io::Result<(usize, SocketAddr)>),
 }
 
@@ -164,7 +164,7 @@ impl<N: Net> GossipLoop<N> {
                 Wake::Work => {}
                 Wake::Deadline => self.parts.limiter.with_ledger(|ledger, now| ledger.handle_timeout(now)),
                 Wake::Directory(answer) => self.handle_lookup(answer),
-                Wake::Membership(event) => self.membership(event).await,
+                Wake::AntiEntropy(event) => self.anti_entropy(event).await,
                 Wake::Datagram(datagram) => self.receive(Some(datagram)),
             }
 
@@ -189,7 +189,7 @@ impl<N: Net> GossipLoop<N> {
             () = poll_fn(|cx| parts.limiter.poll_work(cx)) => Wake::Work,
             () = tokio::time::sleep_until(deadline) => Wake::Deadline,
             answer = parts.poller.next(|| parts.limiter.now()) => Wake::Directory(answer),
-            event = parts.membership.next() => Wake::Membership(event),
+            event = parts.anti_entropy.next() => Wake::AntiEntropy(event),
             datagram = parts.socket.recv_from(buffer), if !*receive_failed => Wake::Datagram(datagram),
         }
     }
@@ -244,11 +244,11 @@ impl<N: Net> GossipLoop<N> {
         let heartbeats = self.parts.outbox.tick();
         self.send(heartbeats).await;
         for _ in 0..BATCH {
-            let Some((to, bytes)) = self.parts.membership.try_next() else { break };
+            let Some((to, bytes)) = self.parts.anti_entropy.try_next() else { break };
             self.send_chitchat(to, &bytes).await;
         }
 
-        let running = self.parts.membership.is_running();
+        let running = self.parts.anti_entropy.is_running();
         let healthy = running && self.failed_ticks == 0;
         let unsent = self.parts.outbox.unsent();
         self.parts.shared.with(|stats| {
@@ -301,20 +301,20 @@ impl<N: Net> GossipLoop<N> {
             .with_ledger(|ledger, now| peers.iter().filter(|(id, _)| ledger.fleet().is_reachable(*id, now)).count());
         self.parts.shared.with(|stats| stats.peers = reachable);
         if reachable < peers.len() {
-            self.parts.membership.keep_full_pace();
+            self.parts.anti_entropy.keep_full_pace();
         }
 
-        self.parts.membership.set_absences(absences);
-        self.parts.membership.set_configured(configured);
+        self.parts.anti_entropy.set_absences(absences);
+        self.parts.anti_entropy.set_configured(configured);
         // Publish only the limits that a provider reported to this replica. Peers publish their own.
         let learned = limiter.learned().into_iter().filter(|(.., own)| *own);
-        self.parts.membership.set_learned(learned.map(|(limit, unit, learned, _)| (limit, unit, learned)).collect());
-        let incoming = self.parts.membership.exchange(&roster, &rows, &limiter.own_pauses(), &peers);
+        self.parts.anti_entropy.set_learned(learned.map(|(limit, unit, learned, _)| (limit, unit, learned)).collect());
+        let incoming = self.parts.anti_entropy.exchange(&roster, &rows, &limiter.own_pauses(), &peers);
 
         limiter.with_ledger(|ledger, now| {
             self.expired = Expired::of(ledger.fleet(), now);
             let clocks = ledger.clocks_mut();
-            self.parts.membership.exchange_clock_steps(clocks.step_ms, &mut clocks.peer_steps_ms);
+            self.parts.anti_entropy.exchange_clock_steps(clocks.step_ms, &mut clocks.peer_steps_ms);
             ledger.handle_earlier_releases(&incoming.earlier_releases);
             ledger.handle_versions(self.parts.outbox.newest(), &incoming.versions);
         });
@@ -373,7 +373,7 @@ impl<N: Net> GossipLoop<N> {
         }
     }
 
-    async fn membership(&mut self, event: Event) {
+    async fn anti_entropy(&mut self, event: Event) {
         match event {
             Event::Send(to, bytes) => {
                 self.send_chitchat(to, &bytes).await;
@@ -438,7 +438,7 @@ impl<N: Net> GossipLoop<N> {
             let messages = match received.content {
                 Content::Nothing => Vec::new(),
                 Content::Messages(messages) => messages,
-                Content::Chitchat(bytes) if self.parts.membership.receive(from, &bytes) => Vec::new(),
+                Content::Chitchat(bytes) if self.parts.anti_entropy.receive(from, &bytes) => Vec::new(),
                 Content::Chitchat(_) => return Err(Rejected::Payload),
             };
             Ok((received.contact, received.kind, messages))

@@ -49,7 +49,7 @@ pub use self::discovery::{Discovery, Fallback, SeedError, Seeds};
 pub use self::frame::{KeyFileError, KeyRing, Rejected};
 pub use self::socket::{Datagrams, Net, UdpDatagrams, UdpNet};
 
-use self::anti_entropy::{Identity, Membership};
+use self::anti_entropy::{AntiEntropy, Identity};
 use self::discovery::DiscoveryPoller;
 use self::driver::{Command, GossipLoop};
 use self::frame::Frames;
@@ -300,7 +300,7 @@ impl Cluster {
             socket,
             inbox: Inbox::new(frames.clone()),
             frames,
-            membership: Membership::start(identity, config.interval).await,
+            anti_entropy: AntiEntropy::start(identity, config.interval).await,
             poller: DiscoveryPoller::new(Arc::clone(&discovery), config.absent_for),
             commands: received,
             keys: changed,

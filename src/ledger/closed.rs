@@ -50,7 +50,7 @@ impl Ledger {
     /// after the join also opens the windows that the previous process has used, so that they are reported too.
     pub(super) fn note_closed(&mut self, now: Timestamp) {
         let log = &mut self.closed_log;
-        let has_joined = self.fleet.roster.first().is_some();
+        let has_joined = self.fleet.roster.has_joined();
         // `next_check` is `None` until the first call after the join.
         if has_joined && log.next_check.is_none() {
             self.deployments.open_restored(&mut self.fleet, now);

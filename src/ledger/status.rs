@@ -332,7 +332,7 @@ impl Ledger {
             && !self.awaits_peer_details(now)
             && !self.awaits_usage(now)
             && !self.awaits_slots(now)
-            && (self.fleet.roster.first().is_some()
+            && (self.fleet.roster.has_joined()
                 || (self.fleet.roster.has_looked()
                     && self.fleet.roster.peers().any(|(id, _)| self.fleet.is_reachable(id, now))))
     }

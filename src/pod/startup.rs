@@ -97,7 +97,7 @@ mod tests {
             ..ClusterConfig::new(Seeds::Name { host: "127.0.0.1".into(), port: address.port() })
         };
         let _cluster = join(&limiter, config, None).await.unwrap();
-        while limiter.with_ledger(|ledger, _| ledger.fleet().roster.first().is_none()) {
+        while limiter.with_ledger(|ledger, _| !ledger.fleet().roster.has_joined()) {
             tokio::task::yield_now().await;
         }
         let teams = limiter.callers("team", [Quota::tokens(100).per_minute()]).unwrap();

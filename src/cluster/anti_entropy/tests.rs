@@ -183,7 +183,7 @@ mod running {
     }
 
     /// Forwards messages between two chitchat instances for four gossip rounds, without sockets.
-    async fn talk(a: &mut Membership, b: &mut Membership) {
+    async fn talk(a: &mut AntiEntropy, b: &mut AntiEntropy) {
         let until = Instant::now() + INTERVAL * INTERVALS * 4;
         while Instant::now() < until {
             tokio::select! {
@@ -197,8 +197,8 @@ mod running {
 
     #[tokio::test(start_paused = true)]
     async fn roster_and_own_rows_are_delivered_once() {
-        let mut a = Membership::start(identity(1), INTERVAL).await;
-        let mut b = Membership::start(identity(2), INTERVAL).await;
+        let mut a = AntiEntropy::start(identity(1), INTERVAL).await;
+        let mut b = AntiEntropy::start(identity(2), INTERVAL).await;
         // A replica may only publish its own usage, so the record that replica 1 publishes for replica 9 must be
         // ignored.
         let rows = [row(1, 7, 3), row(9, 8, 1)];
@@ -218,9 +218,9 @@ mod running {
 
     #[tokio::test(start_paused = true)]
     async fn versions_are_always_reported_and_values_use_the_oldest() {
-        let mut a = Membership::start(identity(1), INTERVAL).await;
+        let mut a = AntiEntropy::start(identity(1), INTERVAL).await;
         let before = Identity { wire: OLDEST_WIRE_VERSION, ..identity(2) };
-        let mut b = Membership::start(before, INTERVAL).await;
+        let mut b = AntiEntropy::start(before, INTERVAL).await;
         let (one, two) = (ReplicaId::from_bits(1), ReplicaId::from_bits(2));
         a.exchange(&roster(1, 1), &[row(1, 7, 3)], &[], &[(two, addr(2))]);
         b.exchange(&roster(2, 1), &[row(2, 7, 3)], &[], &[]);
@@ -236,8 +236,8 @@ mod running {
 
     #[tokio::test(start_paused = true)]
     async fn unparsable_version_is_treated_as_the_oldest() {
-        let mut a = Membership::start(identity(1), INTERVAL).await;
-        let mut b = Membership::start(identity(2), INTERVAL).await;
+        let mut a = AntiEntropy::start(identity(1), INTERVAL).await;
+        let mut b = AntiEntropy::start(identity(2), INTERVAL).await;
         b.exchange(&roster(2, 1), &[], &[], &[(ReplicaId::from_bits(1), addr(1))]);
         for (announced, taken_for) in [("", 1), ("two", 1), ("-1", 1), ("256", 1), ("2.0", 1), ("0", 0), ("3", 3)] {
             let State::Running { handle, .. } = &b.state else { panic!("chitchat is not running") };
@@ -251,8 +251,8 @@ mod running {
 
     #[tokio::test(start_paused = true)]
     async fn pauses_are_delivered_and_cleared() {
-        let mut a = Membership::start(identity(1), INTERVAL).await;
-        let mut b = Membership::start(identity(2), INTERVAL).await;
+        let mut a = AntiEntropy::start(identity(1), INTERVAL).await;
+        let mut b = AntiEntropy::start(identity(2), INTERVAL).await;
         let pause = (LimitId::of("gpt"), Timestamp::from_unix_ms(1_700_000_000_000));
         a.exchange(&roster(1, 1), &[], &[pause], &[(ReplicaId::from_bits(2), addr(2))]);
         b.exchange(&roster(2, 1), &[], &[], &[]);
@@ -265,8 +265,8 @@ mod running {
 
     #[tokio::test(start_paused = true)]
     async fn provider_limits_are_delivered() {
-        let mut a = Membership::start(identity(1), INTERVAL).await;
-        let mut b = Membership::start(identity(2), INTERVAL).await;
+        let mut a = AntiEntropy::start(identity(1), INTERVAL).await;
+        let mut b = AntiEntropy::start(identity(2), INTERVAL).await;
         let said = |unit, limit| {
             (
                 LimitId::of("gpt"),
@@ -287,8 +287,8 @@ mod running {
 
     #[tokio::test(start_paused = true)]
     async fn configuration_is_delivered_once() {
-        let mut a = Membership::start(identity(1), INTERVAL).await;
-        let mut b = Membership::start(identity(2), INTERVAL).await;
+        let mut a = AntiEntropy::start(identity(1), INTERVAL).await;
+        let mut b = AntiEntropy::start(identity(2), INTERVAL).await;
         let quotas = [Quota::tokens(100_000).per_minute(), Quota::requests(9).per_second().sliding()];
         let quotas = quotas.map(|quota| Key { limit: LimitId::of("gpt"), quota }).to_vec();
         let configured = Configuration { parts: [(0, 7), (255, u32::MAX)].into(), quotas };
@@ -302,8 +302,8 @@ mod running {
 
     #[tokio::test(start_paused = true)]
     async fn chitchat_is_restarted_and_publishes_again() {
-        let mut a = Membership::start(identity(1), INTERVAL).await;
-        let mut b = Membership::start(identity(2), INTERVAL).await;
+        let mut a = AntiEntropy::start(identity(1), INTERVAL).await;
+        let mut b = AntiEntropy::start(identity(2), INTERVAL).await;
         let to_b = [(ReplicaId::from_bits(2), addr(2))];
         // Publish many versions, so that the restarted instance has lower versions than the first one.
         for version in 1..20 {
@@ -331,7 +331,7 @@ mod running {
 
     #[tokio::test(start_paused = true)]
     async fn publishing_stays_within_the_allowance_under_load() {
-        let mut a = Membership::start(identity(1), INTERVAL).await;
+        let mut a = AntiEntropy::start(identity(1), INTERVAL).await;
         // A fleet of fifty, in which every usage record changes between any two exchanges.
         let peers: Vec<_> = (2..51).map(|bits| (ReplicaId::from_bits(bits), addr(bits as u16))).collect();
         let allowance = shards::allowance(INTERVAL * INTERVALS, peers.len());

@@ -264,7 +264,7 @@ fn a_deleted_file_is_written_again() {
 /// The fixture was written by the first release with this format, and must never be regenerated.
 #[test]
 fn a_seal_of_version_1_opens_and_a_damaged_one_does_not() {
-    let bytes = include_bytes!("../usage_log/version-1.seal");
+    let bytes = include_bytes!("version-1.seal");
     let seal = super::Seal::decode(bytes).unwrap();
     assert_eq!(seal.encode(), bytes);
     for at in 0..bytes.len() {

@@ -19,7 +19,7 @@ impl Roster {
     #[must_use]
     pub fn canonical(&self) -> Self {
         // The state of the join protocol still matters while a reply is missing or a sponsor's lease is running.
-        let joined = self.first.is_some()
+        let joined = self.has_joined()
             && self.given_up_ids.is_empty()
             && self.placeholders.is_empty()
             && self.has_looked()

@@ -13,7 +13,7 @@ impl Roster {
     /// is silent. A state file, or a pod that has ended, shows that they are not.
     pub(crate) fn coverage_at_join(&self, now: Timestamp) -> Coverage {
         // This replica is the first to join if no peer has joined, and each has acknowledged it or is gone.
-        let is_first = self.members.values().all(|entry| entry.first.is_none() && entry.ack.or(entry.gone).is_some());
+        let is_first = self.members.values().all(|entry| !entry.has_joined() && entry.ack.or(entry.gone).is_some());
         if self.settings.first_window != FirstWindow::Admit || !is_first {
             return Coverage::since(self.first.unwrap_or(Timestamp::NEVER).max(now));
         }

@@ -68,6 +68,11 @@ pub(super) struct Entry {
 }
 
 impl Entry {
+    /// Returns whether this member has itself reported that it has joined.
+    pub(super) const fn has_joined(&self) -> bool {
+        self.first.is_some()
+    }
+
     pub(super) fn counts_in(&self, start: Timestamp) -> bool {
         self.counted_from <= start && self.gone.is_none_or(|gone| gone > start)
     }

@@ -52,7 +52,7 @@ impl Roster {
         // With several DNS names, an empty one can hold up the lookup. A replica that has joined through a running
         // member is not blocked by that.
         if let Some(awaited) = self.awaited_name() {
-            if self.first.is_none() {
+            if !self.has_joined() {
                 blocked.push(awaited);
             }
         } else if !self.has_looked() {
@@ -87,7 +87,7 @@ impl Roster {
 
         for (id, entry) in &self.members {
             // After the join, a missing acknowledgement matters only if this replica gave up waiting for it.
-            let waits = self.first.is_none() || self.given_up_ids.contains(id);
+            let waits = !self.has_joined() || self.given_up_ids.contains(id);
             if waits && entry.ack.is_none() && entry.gone.is_none() {
                 blocked.push(Blocked {
                     who: id.to_string(),
@@ -201,14 +201,14 @@ impl Roster {
         if self.first_lookup.is_none() {
             self.first_lookup = Some(now);
             // A replica that this lookup omits was dead by now, but may have taken shares of windows before the floor.
-            if self.first.is_none() {
+            if !self.has_joined() {
                 self.floor = safe_floor(now);
                 self.changed();
             }
         }
 
         // Listed addresses are awaited only before the join. Later newcomers introduce themselves.
-        if self.first.is_none() || self.withdraw_join_if_outdated(addresses, now) {
+        if !self.has_joined() || self.withdraw_join_if_outdated(addresses, now) {
             self.expect_listed(addresses, now);
         }
 
@@ -314,7 +314,7 @@ impl Roster {
     /// recomputed with it. An address is dropped only if two sources agree: discovery no longer lists it, and every
     /// replica known at it is gone.
     pub(super) fn dismiss_departed(&mut self, addresses: &BTreeSet<SocketAddr>, now: Timestamp) {
-        if self.first.is_some() {
+        if self.has_joined() {
             return;
         }
 
@@ -371,7 +371,7 @@ impl Roster {
     /// Joins the fleet by setting `first`, unless a reply is still awaited. A replica that joins without some replies
     /// records whom it gave up on. One that discovery does not list yet begins a lease from its sponsors.
     pub(super) fn join(&mut self, running: Timestamp, now: Timestamp) {
-        if self.first.is_some() || self.retired {
+        if self.has_joined() || self.retired {
             return;
         }
         if self.is_clock_off() && self.members.is_empty() {

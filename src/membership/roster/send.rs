@@ -212,7 +212,7 @@ impl Roster {
     /// the message covers.
     fn ack_entry(&self, id: ReplicaId, entry: &Entry, revision: u64) -> Member {
         let mut answer = member(id, entry);
-        if revision < self.revision && entry.first.is_none() {
+        if revision < self.revision && !entry.has_joined() {
             // The joining peer has not been sent the whole roster yet, so it might not know of departed replicas that
             // had shares of earlier windows. Make it take no share before the latest departure.
             answer.counts = answer.counts.max(self.latest_gone);

@@ -20,7 +20,7 @@ impl Roster {
         self.silence.ticks += 1;
         // A joining replica that waits any longer would get a floor after the next window's start, and lose that share.
         self.silence.is_window_near =
-            self.first.is_none() && next_start() <= safe_floor(now).plus(self.silence.own_wait());
+            !self.has_joined() && next_start() <= safe_floor(now).plus(self.silence.own_wait());
         for (_, watch) in self.watches_mut() {
             watch.unheard += interval;
         }
@@ -44,7 +44,7 @@ impl Roster {
 
         // Peers that count a waiting replica leave its share unused. At a cold start no peer has a share yet, and the
         // promise would only rule out the running window. A replica that holds a share must stay counted.
-        let is_waiting = self.first.is_none() && self.held_from.is_none() && !self.retired;
+        let is_waiting = !self.has_joined() && self.held_from.is_none() && !self.retired;
         let is_late = is_waiting && now.since(self.started) >= MAX_LEAD;
         // One that has only just found another site is about to join, and its promise could reach that site too late.
         let is_familiar = |entry: &Entry| self.sites.all.is_empty() || now.since(entry.awaited_since) >= MAX_LEAD;
@@ -59,7 +59,7 @@ impl Roster {
     /// Asks the next peer in turn about the members that this replica does not hear, if the reply could matter.
     fn query(&self) -> Option<(Target, SilenceMessage)> {
         // With `keep` nobody is skipped, and with `closed` the join never gives up, so a reply could change nothing.
-        let waits_for_all = self.first.is_none() && self.settings.on_silence == OnSilence::Closed;
+        let waits_for_all = !self.has_joined() && self.settings.on_silence == OnSilence::Closed;
         if self.silence.lost_pods == LostPods::Keep && waits_for_all {
             return None;
         }
@@ -119,7 +119,7 @@ impl Roster {
                 match self.placeholders.get(&address).filter(|placeholder| placeholder.gone.is_none()) {
                     Some(placeholder) => &placeholder.watch,
                     // A leaving replica may not learn of every newcomer (scenario H1 in docs/internals/algorithm.md).
-                    None => return (self.first.is_some() && self.own_gone.is_none()).then_some(None),
+                    None => return (self.has_joined() && self.own_gone.is_none()).then_some(None),
                 }
             }
         };
@@ -147,7 +147,7 @@ impl Roster {
         // A skipped member is not waited for, except at a cold start, where no peer has joined. A fleet whose last pod
         // is merely slow to start can still spend the running window, so it waits while it can.
         let may_be_cold = || {
-            self.settings.first_window == FirstWindow::Admit && self.members.values().all(|entry| entry.first.is_none())
+            self.settings.first_window == FirstWindow::Admit && self.members.values().all(|entry| !entry.has_joined())
         };
         let has_waited =
             watch.is_unheard_for(self.silence.own_wait(), now) && watch.silence(now) >= self.settings.patience;
@@ -161,7 +161,7 @@ impl Roster {
         // After a wait, a peer that leaves next must have read this replica's first window, to cover those before it.
         let is_unaware =
             |entry: &Entry| entry.gone.is_none() && !self.is_quiet(entry) && entry.acked_revision < self.own_revision;
-        (self.first.is_none() || (now < self.min_first && self.members.values().any(is_unaware)))
+        (!self.has_joined() || (now < self.min_first && self.members.values().any(is_unaware)))
             && self.settings.on_silence == OnSilence::FairShare
             && now.since(self.started) < self.settings.patience.saturating_add(MAX_LEAD)
     }
@@ -207,7 +207,7 @@ impl Roster {
             // dismiss the address, because the listed process may be a later one.
             match watch {
                 Some(watch) => placeholder.watch = watch,
-                None if was_occupied && self.first.is_some() => self.write_off(address, now),
+                None if was_occupied && self.has_joined() => self.write_off(address, now),
                 None => {}
             }
         }

@@ -30,7 +30,7 @@ impl Roster {
     /// Records the addresses in a stale discovery response, one that does not list this replica yet.
     pub(super) fn record_stale_listing(&mut self, addresses: &BTreeSet<SocketAddr>, now: Timestamp) {
         for address in addresses {
-            if self.first.is_none() && self.stale.len() < MAX_MEMBERS {
+            if !self.has_joined() && self.stale.len() < MAX_MEMBERS {
                 self.stale.entry(*address).or_insert(now);
             }
         }
@@ -62,7 +62,7 @@ impl Roster {
     /// response is stale, and mismatched gossip keys are detected.
     pub(crate) fn unknown_listed(&self, listed: &[SocketAddr]) -> Vec<SocketAddr> {
         // A static list is never stale, and a replica that is still joining already contacts the listed addresses.
-        if self.settings.directory != Directory::Name || self.first.is_none() || self.own_gone.is_some() {
+        if self.settings.directory != Directory::Name || !self.has_joined() || self.own_gone.is_some() {
             return Vec::new();
         }
 
@@ -88,7 +88,7 @@ impl Roster {
     /// DNS lists us. Also records which replicas it reports gone. `sender` is the sender's own entry in the message.
     pub(super) fn record_sponsor(&mut self, message: &RosterMessage, sender: &Member) {
         // `sender.counts` is zero while the sender has not joined.
-        if self.first.is_some() || !self.accepts_sponsors() || sender.counts == Timestamp::ZERO {
+        if self.has_joined() || !self.accepts_sponsors() || sender.counts == Timestamp::ZERO {
             return;
         }
 

@@ -40,7 +40,7 @@ impl Roster {
 
     /// Returns whether this replica may take over quota now.
     pub(crate) fn takes_over(&self, now: Timestamp) -> bool {
-        let is_member = self.first.is_some() && self.own_gone.is_none();
+        let is_member = self.has_joined() && self.own_gone.is_none();
         self.allows_takeover() && is_member && self.clock_off.is_none() && !self.is_fenced(now)
     }
 
@@ -67,7 +67,7 @@ impl Roster {
 
     /// Returns whether a peer that has not joined yet can still take a share of the running windows.
     pub(crate) fn may_join_running_windows(&self, id: ReplicaId, now: Timestamp) -> bool {
-        self.members.get(&id).is_some_and(|entry| entry.first.is_none() && entry.counts_in(now))
+        self.members.get(&id).is_some_and(|entry| !entry.has_joined() && entry.counts_in(now))
     }
 
     /// Returns the addresses that have never replied, if they no longer close budgets and callers' long windows. That

@@ -136,7 +136,7 @@ impl World {
         };
         let counts_crashed = new.peers().any(|(_, it)| it.addr == address(CRASHING));
         assert_eq!(counts_crashed, self.pods[CRASHING].is_some(), "{}", self.describe());
-        assert!(new.first().is_some() && new.unresolved().all(|it| it != address(STALE)), "{}", self.describe());
+        assert!(new.has_joined() && new.unresolved().all(|it| it != address(STALE)), "{}", self.describe());
     }
 
     fn describe(&self) -> String {

@@ -95,7 +95,7 @@ impl Deployments {
 
         // The heir should have joined and run a release with the newer protocols. Ids sort by start time, so the
         // largest one is the newest.
-        let is_ready = |id| fleet.roster.has_joined(id) && fleet.support.of(id) == Some(true);
+        let is_ready = |id| fleet.roster.peer_has_joined(id) && fleet.support.of(id) == Some(true);
         if let Some(heir) = staying.into_iter().max_by_key(|id| (is_ready(*id), *id)) {
             for key in buckets {
                 let state = &mut self.limits.keys[key];

@@ -227,7 +227,7 @@ impl Deployments {
             || !state.mode_in(state.window_at(now)).has_rights()
         {
             None
-        } else if fleet.roster.first().is_none() {
+        } else if !fleet.roster.has_joined() {
             Some(Obstacle::NotJoined)
         } else if fleet.roster.is_clock_off() {
             Some(Obstacle::ClockOff)

@@ -105,9 +105,8 @@ impl History {
         if self.fetch.is_none() && self.rows.len() < MAX_ROWS {
             // Read a peer that covers more windows, that has other rows of departed replicas, or that is leaving.
             let knows_more = |(id, theirs): &(&ReplicaId, &Summary)| {
-                // `members` and `departed` are hashes, and `members` is 0 while they are not settled. `departed` can be
-                // compared only under the same members. `is_new` avoids reading the same rows again.
-                let differs = own.members != 0 && theirs.members == own.members && theirs.departed != own.departed;
+                // The usage of departed replicas can be compared only under the same members.
+                let differs = own.members.is_some() && theirs.members == own.members && theirs.departed != own.departed;
                 let is_new = self.read.get(id).is_none_or(|read| read.departed != theirs.departed);
                 theirs.coverage < self.coverage
                     || (differs && is_new)

@@ -51,7 +51,7 @@ fn bytes_are_stable() {
     let hex = |message: &Message| message.encode().iter().map(|byte| format!("{byte:02x}")).collect::<String>() + "\n";
     let mut golden: String = messages([1, 300, 2, 3], account(1)).iter().map(hex).collect();
     golden += &format!("{:016x}\n", Record { key: account(1), writer: 1, charged: 2, refunded: 3 }.hash());
-    assert_eq!(golden, include_str!("../../../usage/tests/golden.txt"));
+    assert_eq!(golden, include_str!("golden.txt"));
 }
 
 proptest! {

@@ -165,6 +165,6 @@ fn pods_that_stop_together_keep_their_shares() {
 
 #[test]
 fn the_share_in_a_seal_of_version_1_opens() {
-    let encoded = &include_bytes!("../../../limiter/usage_log/version-1.seal")[56..150];
+    let encoded = &include_bytes!("../../../limiter/journal/version-1.seal")[56..150];
     assert_eq!(crate::protocols::long_windows::share::StoredShare::decode(encoded).unwrap().encode(), encoded);
 }
