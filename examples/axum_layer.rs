@@ -9,8 +9,8 @@ use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::http::{Request, header};
 use axum::routing::post;
-use quotum::layer::{LimitLayer, Metering, OpenAiChat, Reserve};
-use quotum::{Limiter, Quota};
+use quotum::layer::{LimitLayer, OpenAiChat};
+use quotum::{Limiter, Preset, Quota};
 use tower::ServiceExt;
 
 /// A mock model that replies with one word. Replace it with your own handler.
@@ -34,25 +34,22 @@ async fn main() -> Result<(), Box<dyn Error>> {
 /// # Errors
 /// Returns an error if the limiter cannot be built or a response cannot be read.
 pub(crate) async fn run() -> Result<Vec<String>, Box<dyn Error>> {
-    let limiter = Limiter::builder().deployment("gpt-4o", [Quota::tokens(1_000).per_minute()]).build()?;
-    let handle = limiter.handle("gpt-4o")?;
-    // `Reserve::Bound` always reserves the full `max_tokens`. The default would not reject a request for that alone.
-    let limit =
-        LimitLayer::new(OpenAiChat, handle).metering(Metering { reserve: Reserve::Bound, ..Metering::default() });
+    let quotas = [Quota::tokens(1_000).per_minute()];
+    let limiter = Limiter::builder().preset(Preset::WholeLimit).deployment("gpt-4o", quotas).build()?;
+    let limit = LimitLayer::new(OpenAiChat, limiter.handle("gpt-4o")?);
     let router: Router = Router::new().route("/v1/chat/completions", post(chat).layer(limit));
 
     let mut lines = Vec::new();
-    for max_tokens in [500, 995] {
-        let body = format!(
-            r#"{{"model": "gpt-4o", "max_tokens": {max_tokens}, "messages": [{{"role": "user", "content": "Hi"}}]}}"#
-        );
+    for words in [1, 5_000] {
+        let prompt = "Hi ".repeat(words);
+        let body = format!(r#"{{"model": "gpt-4o", "messages": [{{"role": "user", "content": "{prompt}"}}]}}"#);
         let request = Request::post("/v1/chat/completions").body(Body::from(body))?;
         let response = router.clone().oneshot(request).await?;
         let status = response.status();
         // The response body holds the permit. Reading the body to its end settles it.
         to_bytes(response.into_body(), 1 << 20).await?;
         let used = limiter.handle("gpt-4o")?.standings()[0].used;
-        lines.push(format!("max_tokens {max_tokens}: {status}, {used} of 1000 tokens used"));
+        lines.push(format!("words in the prompt: {words}, status {status}, {used} of 1000 tokens used"));
     }
     Ok(lines)
 }

@@ -1,11 +1,13 @@
-//! Embedding the limiter in a service, with two quotas and one permit per request.
+//! The limiter in a single process without an async runtime, with two quotas and one permit per request.
+//! docs/embedding.md shows how pods share a limit.
 //!
 //! `cargo run --example embed --no-default-features`
 
-use quotum::{Claim, Denied, Limiter, Quota};
+use quotum::{Claim, Denied, Limiter, Preset, Quota};
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let limiter = Limiter::builder()
+        .preset(Preset::WholeLimit)
         .deployment("gpt-4o-eastus", [Quota::tokens(5_000).per_minute(), Quota::requests(600).per_minute()])
         .build()?;
     let handle = limiter.handle("gpt-4o-eastus")?;

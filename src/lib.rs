@@ -2,8 +2,54 @@
 //!
 //! LLM proxies usually run as several pods behind a load balancer, while each model deployment has a single limit, such
 //! as 100,000 tokens per minute. `quotum` runs inside every pod and admits requests locally. The pods gossip their
-//! usage and transfer unused quota to each other. The fleet stays within the limit during network partitions, packet
-//! loss, crashes and rolling updates.
+//! usage and transfer unused quota to each other. `docs/guarantees.md` states what holds during network partitions,
+//! crashes and rolling updates.
+//!
+//! # Share a limit
+//!
+//! All running copies of this program together serve 100,000 tokens a minute. `URL` is quotum's git repository.
+//!
+//! ```toml
+//! [dependencies]
+//! quotum = { git = "URL", default-features = false, features = ["pod", "tokenizer"] }
+//! axum = "0.8"
+//! tokio = { version = "1", features = ["full"] }
+//! ```
+//!
+#![cfg_attr(feature = "pod", doc = "```no_run")]
+#![cfg_attr(not(feature = "pod"), doc = "```ignore")]
+//! use axum::{Router, routing::post};
+//! use quotum::{Builder, Pod, Preset, Quota, layer::OpenAiChat};
+//!
+//! #[tokio::main]
+//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     let quotas = [Quota::tokens(100_000).per_minute()];
+//!     let limiter = Builder::from_env()?.preset(Preset::WholeLimit).deployment("gpt-4o", quotas).build()?;
+//!     let pod = Pod::from_env(&limiter).await?; // Joins the pods in QUOTUM_SEEDS.
+//!     let limit = pod.layer(OpenAiChat, limiter.handle("gpt-4o")?);
+//!
+//!     // Your handler calls the provider. The layer charges the usage that its response reports.
+//!     let response = r#"{"usage": {"prompt_tokens": 10, "completion_tokens": 90, "total_tokens": 100}}"#;
+//!     let chat = post(([("content-type", "application/json")], response));
+//!     let app = Router::new().route("/v1/chat/completions", chat.layer(limit));
+//!
+//!     let address = std::env::var("LISTEN").unwrap_or("127.0.0.1:8080".into());
+//!     let listener = tokio::net::TcpListener::bind(address).await?;
+//!     axum::serve(listener, app).with_graceful_shutdown(pod.drain_on_signal()?).await?;
+//!     pod.leave().await; // Hands unused quota to the other pods.
+//!     Ok(())
+//! }
+//! ```
+//!
+//! This starts three pods on one machine. Each shows the limit and its peers at `QUOTUM_ADMIN_LISTEN`.
+//!
+//! ```console
+//! export QUOTUM_SEEDS=127.0.0.1:7951,127.0.0.1:7952,127.0.0.1:7953
+//! for n in 1 2 3; do
+//!   QUOTUM_NODE=pod-$n QUOTUM_GOSSIP_LISTEN=127.0.0.1:795$n \
+//!     QUOTUM_ADMIN_LISTEN=127.0.0.1:909$n LISTEN=127.0.0.1:808$n cargo run &
+//! done
+//! ```
 //!
 //! # Where to start
 //!
@@ -17,26 +63,7 @@
 //! | Limit dollars | [`Limiter::budgets`], with a [`Budget`] |
 //! | Limit requests in flight | [`Limiter::slots`] |
 //!
-//! `docs/embedding.md` has a complete proxy. Most programs need nothing from the modules `cluster` and `ledger`.
-//!
-//! # Example
-//!
-//! ```
-//! use quotum::{Claim, Limiter, Quota};
-//!
-//! # fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! let limiter = Limiter::builder()
-//!     .deployment("gpt-4o-eastus", [Quota::tokens(100_000).per_minute(), Quota::requests(600).per_minute()])
-//!     .build()?;
-//! let handle = limiter.handle("gpt-4o-eastus")?;          // look it up once and reuse it
-//!
-//! let mut permit = handle.try_acquire(Claim::tokens(1_200))?; // reserve the estimate
-//! permit.start();                                         // the request is about to be sent
-//! permit.settle(870);                                     // replace it with the actual usage
-//! assert_eq!(handle.standings()[0].used, 870);
-//! # Ok(())
-//! # }
-//! ```
+//! `docs/embedding.md` has a complete proxy. Most programs need nothing from the module `cluster`.
 //!
 //! # Features
 //!
@@ -56,8 +83,10 @@
 //!
 //! `quotum` instead splits each window's limit among the replicas (the running processes), as in escrow (O'Neil 1986)
 //! and bounded counters (Balegas et al. 2015). The quota that a replica owns is called its *rights*. A replica spends
-//! only its own rights, so no network failure can push the fleet over the limit. The fast path is one compare-and-swap.
-//! A replica that has too little for a request asks a peer for more, and queues the request for a few milliseconds.
+//! only its own rights, so lost or late messages cannot push the fleet over the limit. The fast path is one
+//! compare-and-swap. A replica that has too little for a request asks a peer for more, and queues the request for a few
+//! milliseconds. With [`Preset::WholeLimit`], the replicas also take over the rights of one that has gone silent. If
+//! that one is only cut off, its rights can be spent twice.
 //!
 //! `ARCHITECTURE.md` gives an overview of the code. `docs/guarantees.md` lists each guarantee and the simulation that
 //! tests it.
@@ -65,7 +94,7 @@
 //! # Non-goals
 //!
 //! - Billing, or a record of usage after its window has ended.
-//! - Exactly-once accounting across a crash. A crashed pod's unspent quota is lost until the window ends.
+//! - Exactly-once accounting across a crash. A crashed pod's last second of usage may be forgotten.
 //! - Enforcing limits against an attacker who has the gossip key.
 
 #[cfg(feature = "cluster")]
@@ -77,6 +106,7 @@ pub mod config;
 mod envoy;
 #[cfg(feature = "tower")]
 pub mod layer;
+#[doc(hidden)]
 pub mod ledger;
 mod limiter;
 #[cfg(any(feature = "cluster", feature = "tower"))]
@@ -111,10 +141,18 @@ pub use pod::{
     settings::EnvError,
 };
 
+#[doc(inline)]
 pub use ledger::{
-    Claim, Denied, ForgetError, Margin, Mode, Obstacle, Portion, PortionError, Quota, QuotaAmount, QuotaError,
-    Standing, Status, Timestamp, Unit, UsageEstimate, Zone,
+    Blocked, ClassPart, ClassStatus, Counters, Ignored, LimitStatus, Mismatch, Overshoot, PeerStatus, ReplicaId,
+    Status, Switch,
 };
+#[doc(inline)]
+pub use ledger::{
+    Claim, Denied, Margin, Mode, Obstacle, Portion, PortionError, Quota, QuotaAmount, QuotaError, Standing, Timestamp,
+    Unit, UsageEstimate, WindowKind, WindowLength, Zone, ZoneError,
+};
+#[doc(inline)]
+pub use ledger::{FirstWindow, ForgetError, JoinedBefore, LostPods, OnSilence, ProviderLimit, UsageSnapshot};
 pub use limiter::{
     Acquire, BuildError, Builder, Caller, CallerDenied, CallerPermit, Callers, CallersError, Clock, DEFAULT_CALLERS,
     Handle, Limiter, MAX_PAUSE, Permit, Policy, Preset, UnknownDeployment, UsageLogStatus,

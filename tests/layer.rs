@@ -212,8 +212,8 @@ async fn custom_dialect_is_metered() {
 #[tokio::test]
 async fn the_example_runs() {
     let lines = axum_layer::run().await.unwrap();
-    assert!(lines[0].starts_with("max_tokens 500: 200 OK"), "{lines:?}");
-    assert!(lines[1].starts_with("max_tokens 995: 429 Too Many Requests"), "{lines:?}");
+    assert!(lines[0].starts_with("words in the prompt: 1, status 200 OK"), "{lines:?}");
+    assert!(lines[1].starts_with("words in the prompt: 5000, status 429 Too Many Requests"), "{lines:?}");
 }
 
 /// A response body that never ends after its chunks, and that checks on drop that its request still has its slot.

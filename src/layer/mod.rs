@@ -15,12 +15,13 @@
 //! slot, and holds it until the service's response ends.
 //!
 //! ```
-//! use quotum::layer::{LimitLayer, Metering, OpenAiChat};
-//! use quotum::{Limiter, Quota};
+//! use quotum::layer::{LimitLayer, OpenAiChat};
+//! use quotum::{Limiter, Preset, Quota};
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! let limiter = Limiter::builder().deployment("gpt-4o", [Quota::tokens(100_000).per_minute()]).build()?;
-//! let limit = LimitLayer::new(OpenAiChat, limiter.handle("gpt-4o")?).metering(Metering::default());
+//! let quotas = [Quota::tokens(100_000).per_minute()];
+//! let limiter = Limiter::builder().preset(Preset::WholeLimit).deployment("gpt-4o", quotas).build()?;
+//! let limit = LimitLayer::new(OpenAiChat, limiter.handle("gpt-4o")?); // In a fleet, use `Pod::layer`.
 //! // axum: Router::new().route("/v1/chat/completions", post(chat).layer(limit))
 //! # let _ = limit;
 //! # Ok(())

@@ -154,6 +154,7 @@ impl Limiter {
     ///
     /// `act` runs under the limiter's lock, which is not reentrant. It deadlocks if it uses this limiter or one of its
     /// handles or permits, which includes dropping a permit.
+    #[doc(hidden)]
     pub fn with_ledger<R>(&self, act: impl FnOnce(&mut Ledger, Timestamp) -> R) -> R {
         let now = self.now();
         let mut core = self.inner.lock();
@@ -186,6 +187,7 @@ impl Limiter {
     ///
     /// # Errors
     /// Returns an error, and changes nothing, if the limiter has been attached before.
+    #[doc(hidden)]
     pub fn attach(
         &self,
         me: ReplicaId,
@@ -206,6 +208,7 @@ impl Limiter {
 
     /// Stops requests from waiting for peers. Call this when the cluster loop stops driving the ledger. With a state
     /// directory, it blocks for up to 2 s until the usage so far is on disk.
+    #[doc(hidden)]
     pub fn detach(&self) {
         self.with_ledger(|ledger, now| ledger.detach(now));
         self.inner.disable_waiting();
@@ -214,6 +217,7 @@ impl Limiter {
 
     /// Returns the active pauses that upstreams requested from this replica directly, by limit. They are gossiped to
     /// peers.
+    #[doc(hidden)]
     pub fn own_pauses(&self) -> Vec<(LimitId, Timestamp)> {
         let now = self.now();
         let core = self.inner.lock();
@@ -223,6 +227,7 @@ impl Limiter {
 
     /// Applies a pause that a peer reported for a limit's upstream. It is ignored if the limit is not configured here,
     /// or if `until` is further away than a pause can last.
+    #[doc(hidden)]
     pub fn receive_pause(&self, limit: LimitId, until: Timestamp) {
         let now = self.now();
         let core = self.inner.lock();
@@ -239,12 +244,14 @@ impl Limiter {
 
     /// Returns the upstream limits learned so far, by limit and unit. The flag is true if this replica learned the
     /// value from the upstream itself, in which case it is gossiped to peers.
+    #[doc(hidden)]
     pub fn learned(&self) -> Vec<(LimitId, Unit, Learned, bool)> {
         let now = self.now();
         self.inner.lock().ledger.learned(now)
     }
 
     /// Applies an upstream limit that a peer has learned.
+    #[doc(hidden)]
     pub fn receive_learned(&self, limit: LimitId, unit: Unit, learned: Learned) {
         let now = self.now();
         self.inner.lock().ledger.receive_learned(limit, unit, learned, now);
@@ -257,6 +264,7 @@ impl Limiter {
     }
 
     /// Returns `Ready` when the ledger has a message to send immediately, or a new deadline.
+    #[doc(hidden)]
     pub fn poll_work(&self, cx: &mut Context<'_>) -> Poll<()> {
         let mut core = self.inner.lock();
         let has_parked = std::mem::take(&mut core.parked);

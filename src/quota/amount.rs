@@ -128,6 +128,7 @@ impl Quota {
 
     /// Returns the intervals in which usage is counted: slices for a sliding window or a bucket, otherwise whole
     /// windows. For a calendar week, month or year, these are the days that it consists of.
+    #[doc(hidden)]
     pub fn grid(self) -> Grid {
         self.slices().grid
     }

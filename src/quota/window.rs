@@ -82,6 +82,7 @@ impl WindowLength {
     }
 
     /// Returns the window that `at` falls into.
+    #[doc(hidden)]
     pub const fn window_at(self, at: Timestamp) -> Window {
         let number = at.unix_ms() / self.0.get();
         let start = number * self.0.get();
@@ -91,6 +92,7 @@ impl WindowLength {
 
     /// Returns the window whose nominal start is `id`, or `None` if no window of this
     /// length starts there.
+    #[doc(hidden)]
     pub const fn window_of(self, id: WindowId) -> Option<Window> {
         if id.0.unix_ms().is_multiple_of(self.0.get()) { Some(self.window_at(id.0)) } else { None }
     }

@@ -160,6 +160,7 @@ impl Zone {
     /// Returns the local day that contains `at`.
     ///
     /// Times before the local date 1970-01-02 all belong to day 0, and the last day ends at [`Timestamp::NEVER`].
+    #[doc(hidden)]
     pub fn day_at(&self, at: Timestamp) -> Day {
         let seconds = i64::try_from(at.unix_ms() / 1_000).unwrap_or(i64::MAX);
         // Compute the day in standard time first. With DST it may already be the next day, but never a later one.

@@ -44,17 +44,18 @@ fleet_status() {
 
 rust_proxy() {
     stub
-    eval "$(block console 1 | sed -n 's|cargo run$|"$BINARIES/axum_proxy"|p') &" >>log 2>&1
+    eval "$(block console 2 | sed -n 's|cargo run$|"$BINARIES/axum_proxy"|p') &" >>log 2>&1
     poll curl -s 127.0.0.1:8080
-    eval "$(block console 2)" | tee alone
+    eval "$(block console 3)" | tee alone
     kill $! && wait $!
     # Three pods must give the same result, so any difference is extra output.
-    eval "$(block console 3 | sed 's|cargo run|"$BINARIES/axum_proxy"|')" >>log 2>&1
+    export UPSTREAM=http://127.0.0.1:4010/v1 USER_TOKENS=330
+    eval "$(block console 1 | sed 's|cargo run|"$BINARIES/axum_proxy"|')" >>log 2>&1
     for n in 1 2 3; do
         poll pod_has $n '.ready and .has_share'
         poll curl -s 127.0.0.1:808$n
     done
-    eval "$(block console 2 | sed 's|:8080|:808$((n++ % 3 + 1))|')" | diff alone -
+    eval "$(block console 3 | sed 's|:8080|:808$((n++ % 3 + 1))|')" | diff alone -
 }
 
 litellm_pods() {

@@ -44,6 +44,14 @@ fn guide_shows_this_stack_and_the_example() {
     assert_eq!(layers(include_str!("../../docs/embedding.md")), layers(include_str!("order.rs")));
 }
 
+#[test]
+fn front_page_and_guide_begin_with_the_same_program() {
+    let guide = include_str!("../../docs/embedding.md");
+    let program = guide.split("```rust,no_run\n").nth(1).unwrap().split("```").next().unwrap();
+    let commented: String = program.lines().map(|line| format!("{}\n", format!("//! {line}").trim_end())).collect();
+    assert!(include_str!("../../src/lib.rs").contains(&commented), "copy the program to the front page");
+}
+
 #[tokio::test]
 async fn client_gets_gzip_and_the_usage_is_read() {
     let handle = handle();

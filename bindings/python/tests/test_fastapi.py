@@ -7,12 +7,16 @@ from pathlib import Path
 
 from fastapi.testclient import TestClient
 
+from machine import in_a_window_with
+
 sys.path.insert(0, str(Path(__file__).parent.parent / "examples"))
 from fastapi_app import app
 
 
 def test_requests_over_the_limit_are_rejected_with_a_retry_time(monkeypatch):
     monkeypatch.delenv("QUOTUM_SEEDS", raising=False)
+    # Close to a minute's end, a request would wait for the next one.
+    in_a_window_with(15.0)
     with TestClient(app) as client:
         answers = [client.post("/ask", json={"question": "What is a token?"}) for _ in range(12)]
     statuses = [answer.status_code for answer in answers]

@@ -31,7 +31,9 @@ pub use self::scripted::Scripted;
 pub use self::seeds::{SeedError, Seeds};
 
 use super::socket::{Net, canonical};
-use crate::ledger::{Directory, Gone, NameAnswer, Timestamp};
+#[doc(inline)]
+pub use crate::ledger::{Directory, Gone, Proof};
+use crate::ledger::{NameAnswer, Timestamp};
 
 /// Maximum number of addresses used from a lookup or a static list. This is the bound on the number of replicas, |U|,
 /// in docs/internals/algorithm.md section 1.
