@@ -12,6 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
+import yaml
+
 import guide_steps
 from guide_shell import GuideShell, pushed_image, section_blocks
 from images import CHECKOUT, HERE
@@ -105,9 +107,14 @@ class Fleet:
     def wait_for_rollout(self) -> None:
         self.kubectl("rollout", "status", f"deployment/{self.deployment}", "--timeout=600s")
 
+    def wait_for_replacement(self) -> None:
+        """Also waits for the old pods to end, which `kubectl rollout status` does not."""
+        self.wait_for_rollout()
+        wait_for("the end of the old pods", lambda: not self.namespace.field("pods", ".items[*].metadata.deletionTimestamp"))
+
     def restart(self) -> None:
         self.kubectl("rollout", "restart", f"deployment/{self.deployment}")
-        self.wait_for_rollout()
+        self.wait_for_replacement()
 
     def close(self) -> None:
         self.traffic.target = None
@@ -313,7 +320,10 @@ class Sidecar(LiteLLM):
         self.kubectl("create", "configmap", "litellm", f"--from-literal=config.yaml={json.dumps(config)}")
         shutil.copy(HERE / "workloads/app.yaml", self.folder)
         self.namespace.own_node.load_as("quotum", pushed_image())
-        self.kustomize({"resources": ["app.yaml"]}, self.container(), self.pod())
+        # The sidecar's patch asks for this hook on the gateway's container.
+        example = yaml.safe_load((CHECKOUT / "deploy/embedded/example.yaml").read_text())
+        hook = {"lifecycle": example["spec"]["template"]["spec"]["containers"][0]["lifecycle"]}
+        self.kustomize({"resources": ["app.yaml"]}, self.container() | hook, self.pod())
 
         (self.folder / "quotum.yaml").write_text(self.config_of("sidecar"))
         GuideShell(self.namespace).run(section_blocks("sidecar", "Add the sidecar", "console")[0])

@@ -92,13 +92,22 @@ class Images:
         shutil.copy(HERE / "workloads/app.py", app)
         extensions = [path for folder in (standard, packages, app) for path in folder.rglob("*.so")]
         files = {str(python): python, str(standard): standard, "packages": packages, "app": app}
+        programs = {f"/bin/{name}": Path(shutil.which(name)) for name in ("sh", "sleep")}
+        files |= programs | {"/usr/bin/python": python, "/usr/local/bin/quotum": self._quotum_command()}
         config = {
             "User": "65532",
             "WorkingDir": "/tmp",
             "Entrypoint": [str(python)],
             "Env": ["PYTHONPATH=/app:/packages", "PYTHONUNBUFFERED=1", "HOME=/tmp", "USER=app"],
         }
-        return [layer(files | libraries([python, *extensions]))], config
+        return [layer(files | libraries([python, *programs.values(), *extensions]))], config
+
+    def _quotum_command(self) -> Path:
+        """Writes the script that LiteLLM's image has as `quotum`."""
+        [command] = re.findall(r"^RUN (printf .*) > /quotum", (CHECKOUT / "deploy/litellm/Dockerfile").read_text(), re.M)
+        script = self.state / "quotum-command"
+        script.write_text(run("sh", "-c", command))
+        return script
 
     @staticmethod
     def _write(path: Path, name: str, layers: list[bytes], config: dict) -> None:

@@ -10,6 +10,9 @@ from dataclasses import dataclass
 from shell import sleep_until, wait_for
 from traffic import REQUESTS, Traffic
 
+# A request with any other result is lost.
+ANSWERS = ("200", "429")
+
 
 def report(scenario: str, text: str) -> None:
     print(f"{time.strftime('%T')} [{scenario}] {text}\n", end="", flush=True)
@@ -21,6 +24,7 @@ class Step:
     # With --utilisation, each window that starts after `floor_after` must reach `floor` percent.
     floor: int = 0
     floor_after: float = 0
+    is_lossless: bool = False
 
 
 class Judge:
@@ -71,31 +75,42 @@ class Judge:
         sleep_until((self._window_at(after) + count) * self.window)
 
     @contextlib.contextmanager
-    def step(self, title: str, floor: int = 0) -> Iterator[Step]:
-        """Ends when the upstream receives a request after the body has run. Its line is printed when that window ends."""
-        step, began = Step(title, floor), time.time()
+    def step(self, title: str, floor: int = 0, is_lossless: bool = False) -> Iterator[Step]:
+        """Ends when the upstream receives a request after the body has run. Its line is printed when that window ends.
+
+        The step's own requests are those sent while the body ran. A lossless step also waits for their results, so that
+        the next step's action cannot break them.
+        """
+        step, began = Step(title, floor, is_lossless=is_lossless), time.time()
         yield step
         ended = time.time()
+        if is_lossless:
+            wait_for(f"the requests of `{title}`", lambda: not self.traffic.has_running(ended), interval=0.2)
         arrivals = self.traffic.arrivals
         wait_for(f"traffic after `{title}`", lambda: arrivals and arrivals[-1] > ended, 180 + 3 * self.window, 0.2)
         first, last = min(self._next, self._window_at(began)), self._window_at(time.time())
         self._next = last + 1
-        self._pending.append(threading.Thread(target=self._judge, args=[step, first, last, began, ended - began]))
+        self._pending.append(threading.Thread(target=self._judge, args=[step, first, last, began, ended]))
         self._pending[-1].start()
 
-    def _judge(self, step: Step, first: int, last: int, began: float, took: float) -> None:
-        end = (last + 1) * self.window
-        sleep_until(end + 0.2)
+    def _judge(self, step: Step, first: int, last: int, began: float, ended: float) -> None:
+        sleep_until((last + 1) * self.window + 0.2)
         used = self._percent(first, last)
         floored = [number for number in used if step.floor and number * self.window > step.floor_after]
         problems = ["over the limit"] if self._highest_level(first, last) > 100 else []
         if self.utilisation and step.floor and min((used[number] for number in floored), default=0) < step.floor:
             problems.append(f"below {step.floor}%")
+
+        results = collections.Counter(result for sent, result in list(self.traffic.results) if began <= sent < ended)
+        lost = sum(count for result, count in results.items() if result not in ANSWERS)
+        if step.is_lossless and lost:
+            problems.append(f"lost {lost} of {results.total()} requests")
+
         self.problems += [f"{step.title}: {problem}" for problem in problems]
         figures = " ".join(f"{'| ' * (floored[:1] == [number] != [first])}{percent:.0f}" for number, percent in used.items())
-        results = collections.Counter(result for sent, result in list(self.traffic.results) if began <= sent < end)
         verdict = ", ".join(problems).upper() or "ok"
-        report(self.name, f"{step.title} ({took:.0f} s): {verdict}; % of the limit: {figures}; responses: {dict(results)}")
+        title = f"{step.title} ({ended - began:.0f} s)"
+        report(self.name, f"{title}: {verdict}; % of the limit: {figures}; responses: {dict(results)}")
 
     def finish(self) -> None:
         """Waits for the open steps. A run proves nothing unless requests were both served and limited."""

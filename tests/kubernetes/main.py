@@ -12,6 +12,7 @@ import budget
 import gateway
 import helm_guide
 import kubectl_guides
+import litellm_guide
 import scenarios
 import service_accounts
 from fleets import AxumProxy, BareSidecar, Embedded, Envoy, Fleet, LiteLLM, Options, Proxy, SecuredProxy, Sidecar, TwoSites
@@ -35,8 +36,9 @@ DEFAULT: dict[str, Case] = {
 
 # The slowest come first. Names that end in -api use discovery=kubernetes. `run` installs LiteLLM and Envoy by the prefix.
 LONG: dict[str, Case] = {
-    # On a node of its own, LiteLLM's large image is loaded only once.
+    # On a node of its own, LiteLLM's large image is loaded only once. The guide's pods are spread over three nodes.
     "litellm-rollouts": (LiteLLM, scenarios.rollouts, Options(own_node="all", has_preset=True)),
+    "litellm-guide": (litellm_guide.ChartValues, litellm_guide.steps, Options(own_node="one")),
     "litellm-sidecar": (Sidecar, scenarios.one_rollout, Options(own_node="all")),
     "envoy-rollouts": (Envoy, scenarios.rollouts, Options(has_preset=True)),
     "embedded-rollouts": (Embedded, scenarios.rollouts, Options()),

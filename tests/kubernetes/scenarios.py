@@ -20,7 +20,7 @@ def roll_and_kill(fleet: Fleet, judge: Judge) -> None:
     """The rollout starts early in a window and with a fresh DNS cache: the old pods can leave before a new one is listed."""
     judge.wait_for_phase(0.05)
     dns.wait_for_refresh(f"quotum-headless.{fleet.namespace.name}.svc.cluster.local")
-    with judge.step(f"rollout at second {time.time() % judge.window:.0f}", floor=90):
+    with judge.step(f"rollout at second {time.time() % judge.window:.0f}", floor=90, is_lossless=True):
         fleet.restart()
     pod = fleet.namespace.pods()[0]
     with judge.step(f"kill -9 of one pod at second {judge.wait_for_phase(SPENT)}"):
@@ -30,14 +30,14 @@ def roll_and_kill(fleet: Fleet, judge: Judge) -> None:
 
 def rollouts(fleet: Fleet, judge: Judge) -> None:
     for phase in (0.25, 0.75, 0.05):
-        with judge.step(f"rollout at second {judge.wait_for_phase(phase)}", floor=90):
+        with judge.step(f"rollout at second {judge.wait_for_phase(phase)}", floor=90, is_lossless=True):
             fleet.restart()
     with judge.step("the window after the rollouts", floor=90):
         judge.wait_for_windows(time.time(), 1)
 
 
 def one_rollout(fleet: Fleet, judge: Judge) -> None:
-    with judge.step("rollout, and the window after it", floor=90):
+    with judge.step("rollout, and the window after it", floor=90, is_lossless=True):
         fleet.restart()
         judge.wait_for_windows(time.time(), 1)
 
@@ -90,12 +90,12 @@ def helm_keys(fleet: Proxy, judge: Judge) -> None:
         expect_refusal(fleet, new)
         rotate(fleet, new, old)
         rotate(fleet, new)
-    with judge.step("helm upgrade with another upstream key and no gossip key", floor=90):
+    with judge.step("helm upgrade with another upstream key and no gossip key", floor=90, is_lossless=True):
         installed = fleet.namespace.field("secret/quotum-gossip", ".data")
         fleet.upgrade(upstream={"env": {"UPSTREAM_API_KEY": "second"}})
         if fleet.namespace.field("secret/quotum-gossip", ".data") != installed:
             raise Failure("helm upgrade without a gossip key changed the installed one.")
-        fleet.wait_for_rollout()
+        fleet.wait_for_replacement()
         wait_for("the new key at the upstream", lambda: fleet.traffic.upstream_key == "second")
 
 

@@ -54,12 +54,15 @@ class Traffic:
         self.upstream_key = ""  # The API key that the upstream received last.
         self.results: list[tuple[float, str]] = []  # When each request was sent, and its status or error.
         self._idle: list[tuple[asyncio.StreamReader, asyncio.StreamWriter, float]] = []
-        self._requests: set[asyncio.Task] = set()
+        self._requests: dict[asyncio.Task, float] = {}  # The running requests, and when each was sent.
         self._loop = asyncio.new_event_loop()
         self._server = self._loop.run_until_complete(asyncio.start_server(self._upstream, HOST, 0))
         self.upstream_port = self._server.sockets[0].getsockname()[1]
         self.upstream_url = f"http://{HOST}:{self.upstream_port}/v1"
         threading.Thread(target=self._loop.run_until_complete, args=[self._offer()], daemon=True).start()
+
+    def has_running(self, sent_before: float) -> bool:
+        return any(sent < sent_before for sent in list(self._requests.values()))
 
     async def _upstream(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.closing(writer), contextlib.suppress(OSError, EOFError):
@@ -79,9 +82,10 @@ class Traffic:
             due += random.expovariate(self.rate)
             await asyncio.sleep(due - time.monotonic())
             if self.target:
-                task = asyncio.create_task(self._request(self.target, keep=random.random() < 0.5))
-                self._requests.add(task)
-                task.add_done_callback(self._requests.discard)
+                sent = time.time()
+                task = asyncio.create_task(self._request(self.target, sent, keep=random.random() < 0.5))
+                self._requests[task] = sent
+                task.add_done_callback(self._requests.pop)
 
     async def _connect(self, target: tuple[str, int], keep: bool) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         while keep and self._idle:
@@ -91,8 +95,8 @@ class Traffic:
             writer.close()
         return await asyncio.wait_for(asyncio.open_connection(*target, ssl=self.tls), 5)
 
-    async def _request(self, target: tuple[str, int], keep: bool) -> None:
-        sent, writer = time.time(), None
+    async def _request(self, target: tuple[str, int], sent: float, keep: bool) -> None:
+        writer = None
         try:
             reader, writer = await self._connect(target, keep)
             first_lines = f"POST /v1/chat/completions HTTP/1.1\r\nhost: quotum\r\nauthorization: Bearer {self.api_key}"

@@ -1,5 +1,5 @@
 # An ordinary Deployment, before deploy/embedded/example.yaml is patched into it: a TCP readiness probe, the default
-# strategy, and no minReadySeconds.
+# strategy, and neither minReadySeconds nor a preStop hook.
 apiVersion: apps/v1
 kind: Deployment
 metadata: { name: litellm }
@@ -13,7 +13,6 @@ spec:
       containers:
         - name: litellm
           readinessProbe: { tcpSocket: { port: 8080 }, periodSeconds: 2 }
-          lifecycle: { preStop: { sleep: { seconds: 3 } } }
           resources: { requests: { cpu: 50m } }
           securityContext: { allowPrivilegeEscalation: false, capabilities: { drop: [ALL] } }
 ---
