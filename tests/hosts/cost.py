@@ -19,7 +19,8 @@ from hosts import KEY, MODEL, QUOTUM, Fleet, new_address
 ROUNDS, SECONDS, CONNECTIONS, USERS = 5, 2, 16, 200
 TOKENS = {"unit": "tokens", "amount": 10**11, "window": "60s"}
 REQUESTS = [("2 kB", 1, False), ("2 kB, streamed", 1, True), ("200 kB", 99, False), ("200 kB, streamed", 99, True)]
-TEXT = (Path(__file__).parents[2] / "docs/how-it-works.md").read_text()[:2_000]
+# 2 kB of English. It is frozen, so that measurements stay comparable.
+TEXT = Path(__file__).with_name("prompt.txt").read_text()
 
 
 class Cost(NamedTuple):

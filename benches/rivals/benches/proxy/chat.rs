@@ -10,17 +10,9 @@ use quotum_bench::{Ask, Failure};
 use serde_json::{Value, json};
 
 /// English with some code and tables. Its quotes and line breaks become JSON escapes.
-pub(crate) const TEXT: &str = concat!(
-    include_str!("../../../../README.md"),
-    include_str!("../../../../ARCHITECTURE.md"),
-    include_str!("../../../../docs/internals/algorithm.md"),
-    include_str!("../../../../docs/guarantees.md"),
-    include_str!("../../../../docs/operating.md"),
-    include_str!("../../../../docs/embedding.md"),
-    include_str!("../../../../docs/kubernetes.md"),
-    include_str!("../../../../docs/litellm.md"),
-    include_str!("../../../../docs/configuration.md"),
-);
+///
+/// It is a frozen copy of some pages, so that edits to the manual do not change measurements. Do not update it.
+pub(crate) const TEXT: &str = include_str!("prompt.txt");
 
 /// The number of different requests that a case cycles through.
 const VARIANTS: usize = 8;
