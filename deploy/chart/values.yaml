@@ -22,7 +22,10 @@ replicas: 3
 config: ""
 
 # Checks config and callers.file in a Job before each install and upgrade, which fails if they are invalid.
-# Not used with embedded.enabled.
+# Argo CD runs the same Job before each sync. Not used with embedded.enabled. Turn it off in these two cases:
+# - You pipe `helm template` into `kubectl apply`.
+# - You install a parent chart for the first time, and that chart creates the pods' pull secret, priority class or
+#   service account. The Job would run before those objects exist.
 configCheck:
   enabled: true
 

@@ -1,4 +1,4 @@
-//! A limiter in which every limit only observes (docs/dry-run.md).
+//! A limiter in which every limit only observes (docs/production.md).
 //!
 //! Deployments and slots have a mode for that. Per-caller quotas have none, so their rejections are overridden.
 

@@ -39,7 +39,6 @@ GUIDES = {
         "Limit the requests in flight",
     ],
     "coding-agents": ["Set up the proxy"],
-    "dry-run": ["Observe a limit"],
     "jwt": ["Try it with your own token"],
     "providers": ["Connect your accounts", "Limit a Gemini model", "Use the pod's identity", "Reach an upstream"],
     "routing": ["Failover"],
@@ -49,7 +48,6 @@ GUIDES = {
 # Each page's function, and the section whose last output block it must print.
 SETUPS = {
     "embedding": ("rust_proxy", "Check the result"),
-    "kubernetes": ("fleet_status", "Check the result"),
     "litellm": ("litellm_pods", "Quick start"),
     "sidecar": ("fleet_status", "Check the result"),
     "verifying": ("verified_fleet", "Read the result"),

@@ -26,9 +26,9 @@ three_pods() {
 
 fleet_status() {
     stub
-    # The page's config, with the stub as its provider, and without the files that only a cluster mounts.
-    block yaml 1 | sed 's|https://api.openai.com|http://127.0.0.1:4010|; \|/etc/quotum/|d' >quotum.yaml
-    QUOTUM_PRESET="$(sed -n 's/.*--set preset=\([a-z_]*\).*/\1/p' "$PAGE")" UPSTREAM_API_KEY=none three_pods
+    # The page's config, with the stub as its provider.
+    block yaml 1 | sed 's|https://api.openai.com|http://127.0.0.1:4010|' >quotum.yaml
+    three_pods
     export QUOTUM_ADMIN_LISTEN=:9091
     # The next refill can replace the request's tokens before pod-1 has shown them.
     for _ in 1 2 3; do

@@ -86,7 +86,7 @@ OPERATIONS = {
 
 
 def comparable(request):
-    """Removes the differences that docs/sidecar.md lists, and a form's random boundary."""
+    """Removes the differences that the sidecar may make, and a form's random boundary."""
     for name in ("via", "accept-encoding", "connection", "content-length"):
         request["headers"].pop(name, None)
     if re.search("/(models?|deployments)/(?!count-tokens)", request["url"]):

@@ -1,4 +1,18 @@
-"""What a caller is charged for a stream that it stops, or that breaks off, in each API of a real proxy."""
+"""What a caller is charged for a stream that it stops, or that breaks off, in each API of a real proxy.
+
+- A stream of chat, completions, Messages or Responses is stopped, or breaks off after some text: the same estimate as
+  in the proxy: the prompt, the text received, and an allowance for unseen reasoning.
+- An attempt times out or loses its connection: the same estimate, without any text.
+- Either of those happens with `reserve: bound`, or to a background request: the request's bound.
+- The provider reports an error other than a timeout, as a status or as a stream's event before any text: one request
+  and no tokens.
+- The client disconnects, but LiteLLM reads the stream to its end, as 1.115 does for Responses and Bedrock: the reported
+  usage.
+- The client disconnects from any other request: the request's bound.
+
+An estimated prompt, the allowance for reasoning and a bound are only guesses. They count in the current window, and are
+never deducted from later ones.
+"""
 
 import uuid
 

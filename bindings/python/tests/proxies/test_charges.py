@@ -1,5 +1,23 @@
 """A deployment and a key are charged what reaches the provider, whatever LiteLLM adds to a request or does around it.
 
+The charge to the deployment, by how the request ends:
+
+- A response with usage: that usage.
+- A stream without usage: LiteLLM's own token count.
+- Speech or a transcription without usage: the text of the request, and no output.
+- Any other response without usage, such as an image: the whole reservation.
+- A response from LiteLLM's cache: nothing.
+- A token count, or a request that reads, cancels or deletes a stored response or file: nothing. It is served even if
+  the limit is spent.
+- The client disconnects: the part that was streamed, by LiteLLM's count.
+- A stream breaks off after some text: the prompt and that text, by LiteLLM's count. If neither the provider nor LiteLLM
+  has counted the prompt, the whole reservation.
+- A 4xx other than 408, also as a stream's error event before any text: one request and no tokens.
+- The provider was not reached: nothing.
+- Any other failure, also of a stream before any text: the prompt.
+- The callback never learns the result, because of `"no-log": true` in a stream, a crash or a bug: the whole
+  reservation.
+
 Limits are daily ones whose day ends hours from now. Each test has its own deployment.
 """
 
