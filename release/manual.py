@@ -35,7 +35,6 @@ use-boolean-and = true
 # These pages mention nearly every term, and would push the guides down in the results.
 [output.html.search.chapter]
 "CHANGELOG.md" = { enable = false }
-"docs/older-versions.md" = { enable = false }
 "docs/decisions" = { enable = false }
 "docs/internals" = { enable = false }
 """
