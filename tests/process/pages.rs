@@ -13,13 +13,11 @@ fn between<'a>(page: &'a str, from: &str, to: &str) -> &'a str {
 }
 
 #[test]
-fn readme_and_quickstart_configs_are_valid() {
-    for page in [README, QUICKSTART] {
-        let folder = Folder::new();
-        let file = folder.write("quotum.yaml", between(page, "```yaml\n", "```"));
-        let checked = quotum(&["check-config", &file]).env("OPENAI_API_KEY", "sk-test").output().unwrap();
-        assert!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stderr));
-    }
+fn quickstart_config_is_valid() {
+    let folder = Folder::new();
+    let file = folder.write("quotum.yaml", between(QUICKSTART, "```yaml\n", "```"));
+    let checked = quotum(&["check-config", &file]).output().unwrap();
+    assert!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stderr));
 }
 
 /// The example uses an OpenAI model, and OpenAI counts cached tokens in full against its rate limits.

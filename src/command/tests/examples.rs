@@ -138,7 +138,8 @@ fn check_yaml(text: &str) -> Result<(), String> {
     }
     let entry = json!({"model_name": "m", "litellm_params": {"model": "openai/m", "api_key": "sk-a", "tpm": 1000}});
     let is_part = value.get("model_info").or(value.get("quotum")).is_some();
-    if is_part || value["model_list"] == json!([]) {
+    let has_only_settings = value.get("litellm_settings").is_some() && value.get("model_list").is_none();
+    if is_part || has_only_settings || value["model_list"] == json!([]) {
         value["model_list"] = json!([entry]);
         if let Some(about) = value.as_object_mut().and_then(|file| file.remove("model_info")) {
             value["model_list"][0]["model_info"] = about;

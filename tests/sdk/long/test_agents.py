@@ -1,4 +1,4 @@
-"""Tests of coding agents against a pod with the limit of the README's first example.
+"""Tests of coding agents against a pod with a limit of 100,000 tokens a minute.
 
 Each agent must work and be charged its actual usage, although the limit is only 20% of what its requests may use.
 """
