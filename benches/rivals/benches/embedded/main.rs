@@ -1,6 +1,6 @@
 //! Comparison of the embedded library with rateguard, another Rust limiter that needs no store.
 //!
-//! `cargo bench -p quotum-bench --features rivals --bench embedded` prints the Markdown table of docs/rivals.md.
+//! `cargo bench -p quotum-bench --features rivals --bench embedded` prints the Markdown table of this package's README.
 //!
 //! Three complete nodes of each limiter run on one simulated network with a delay of 1 to 5 ms, in virtual time. Every
 //! limiter gets the same randomly spaced calls. Each cell has two figures:

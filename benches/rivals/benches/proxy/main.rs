@@ -1,7 +1,7 @@
 //! Benchmark of the `quotum` command beside nginx, in front of the same mock upstream, in one run.
 //!
-//! Prints the Markdown tables for docs/choosing.md, which describes the method. A missed goal is printed and does
-//! not change the exit code. A failed request or a wrong response ends the run with exit code 2.
+//! Prints the Markdown tables for docs/internals/measurements.md, which describes the method. A missed goal is printed
+//! and does not change the exit code. A failed request or a wrong response ends the run with exit code 2.
 
 mod chat;
 mod client;
