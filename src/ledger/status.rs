@@ -118,8 +118,8 @@ pub struct LimitStatus {
 /// The amount by which the whole fleet may exceed the limit in the current window, in units.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Overshoot {
-    /// The guaranteed maximum by which the fleet can exceed the limit in this window. docs/guarantees-reference.md has the
-    /// formula for each mode.
+    /// The guaranteed maximum by which the fleet can exceed the limit in this window. Section 11 of
+    /// docs/internals/algorithm.md has the formula for each mode.
     pub bound: u64,
     /// This replica's estimate of how far the fleet will exceed the limit in this window. It is not a guarantee.
     pub expected: u64,

@@ -13,6 +13,14 @@ ROOT = Path(__file__).resolve().parents[2]
 PACKAGE = "docker-compose=5.5.1"
 # Podman's default limits can exceed the hard limits of the machine.
 CONTAINERS_CONF = '[containers]\ndefault_ulimits = ["nofile=4096:4096", "nproc=4096:4096"]\n'
+# Three requests to each pod, under the example's limit of six requests a minute.
+REQUESTS = r"""
+for n in 1 2 3 1 2 3 1 2 3; do
+  curl -s -o /dev/null -w '%{http_code} ' "$(docker compose port --index $n quotum 4000)/v1/chat/completions" \
+    -H "authorization: Bearer $(cat credentials)" -H 'content-type: application/json' \
+    -d '{"model": "gpt-4o", "max_tokens": 20, "messages": [{"role": "user", "content": "hello"}]}'
+done
+"""
 
 
 def install(folder: Path) -> Path:
@@ -23,9 +31,9 @@ def install(folder: Path) -> Path:
 
 
 def follow_guide(podman: list[str], image: str, folder: Path, until: Callable[..., None]) -> None:
-    """Runs the page's commands and compares their output. `image` replaces the result of its `docker build`."""
+    """Runs the page's commands and checks the fleet's limit. `image` replaces the result of its `docker build`."""
     page = (ROOT / "docs/without-kubernetes.md").read_text()
-    build, start, requests, expected, *_ = re.findall(r"```\w*\n(.*?)```", page, re.DOTALL)
+    build, start, *_ = re.findall(r"```\w*\n(.*?)```", page, re.DOTALL)
     tag = build.split(" -t ")[1].split()[0]
     subprocess.run([*podman, "tag", image, f"docker.io/library/{tag}"], check=True)
     with tempfile.TemporaryDirectory() as temporary:
@@ -57,8 +65,8 @@ def follow_guide(podman: list[str], image: str, folder: Path, until: Callable[..
                 shell(start, checkout)
                 until("three replicas have shares", have_shares, 180)
                 until("the requests fit into this minute", lambda: 1 < time.time() % 60 < 20, 120)
-                output = shell(requests)
-                assert output.split() == expected.split(), output
+                output = shell(REQUESTS)
+                assert output.split() == ["200"] * 6 + ["429"] * 3, output
                 print(f"  {output}", flush=True)
             finally:
                 (folder / "compose.log").write_text(shell("docker compose logs", check=False))
