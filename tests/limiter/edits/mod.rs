@@ -96,7 +96,7 @@ impl Case {
         Pods::new(self.pods, self.lost_pods, self.owner, &self.quotas()[0], START + 1_000 * self.start_s)
     }
 
-    /// Returns the time from which "While limits change" in docs/guarantees-reference.md promises service after this edit.
+    /// Returns the time from which docs/internals/algorithm.md (sections 6 and 20) promises service after this edit.
     fn usable_from(self, now_ms: u64) -> u64 {
         let after = &self.quotas()[1];
         let has_short_window = after.iter().any(|quota| quota.window().duration().as_secs() <= 60);

@@ -1,4 +1,4 @@
-//! The recovery times of docs/failures.md, and the checks that apply outside them.
+//! The recovery times of docs/failures.md and docs/internals/simulation.md, and the checks that apply outside them.
 
 use super::{Call, Limit, Loss};
 use crate::Micros;
