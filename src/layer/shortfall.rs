@@ -1,4 +1,8 @@
 //! Explanation and retry time for a 429 whose cause is not evident from Limit, Used and Requested.
+//!
+//! Where `Used` includes reservations in flight, a caller retries after 1 s. A deployment's request retries after the
+//! usual response time if the expected refunds cover it. Quota that is unreachable gives 1 to 5 s, and the next window
+//! after 5 s of silence. Quota that is in transit or held back gives the next window. A debt lasts until it is repaid.
 
 use std::time::Duration;
 

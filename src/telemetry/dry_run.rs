@@ -39,7 +39,7 @@ pub struct WouldRefuse {
     pub limit: String,
     /// The number of requests.
     pub count: u64,
-    /// The callers with the most such requests, highest first.
+    /// The callers with the most such requests, highest first. Shown only to an operator.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub callers: Vec<WouldRefuseCaller>,
 }

@@ -52,7 +52,8 @@ pub struct PodStatus {
     /// Limits that reject every request, because a window of over a minute began before the fleet did.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub closed: Vec<Trouble>,
-    /// Other limits with such a window of which a part cannot be used, or whose changed amount has to wait.
+    /// Other limits with such a window of which a part cannot be used, or whose changed amount has to wait. With
+    /// `whole_limit`, it also has long buckets and sliding windows whose usage may be missing.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unusable: Vec<Trouble>,
     /// Settings that are valid, but probably not what was meant.
@@ -231,6 +232,7 @@ pub struct Limit {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub underused_percent: Option<u8>,
     /// The number of recent 429s from the upstream, if they were frequent although the limit was far from used up.
+    /// It stays set for ten minutes after the last one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unexpected_429s: Option<u64>,
     /// The largest usage above one of the quotas, in the current window or a recent one.

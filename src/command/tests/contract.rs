@@ -188,6 +188,19 @@ fn released_status_keys_exist() {
     assert_contract("status.txt", keys);
 }
 
+#[test]
+fn the_manuals_status_document_has_only_real_keys() {
+    let page = file("docs/status.md");
+    let (_, example) = page.split_once("```json\n").unwrap();
+    let example: Value = serde_json::from_str(example.split_once("```").unwrap().0).unwrap();
+    let status: PodStatus = serde_json::from_value(example.clone()).unwrap();
+    let (mut shown, mut known) = (Names::new(), Names::new());
+    find_keys("", &example, &mut shown);
+    find_keys("", &serde_json::to_value(status).unwrap(), &mut known);
+    assert!(shown.contains("limits[].quotas[].used"), "{shown:?}");
+    assert!(shown.is_subset(&known), "{:?}", shown.difference(&known));
+}
+
 fn find_keys(path: &str, value: &Value, keys: &mut Names) {
     match value {
         Value::Object(map) => map.iter().for_each(|(key, value)| {

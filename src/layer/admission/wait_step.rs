@@ -109,7 +109,8 @@ mod tests {
     use super::*;
     use crate::layer::admission::choose::{BURST_WAIT, WAIT};
 
-    /// The rows are those of "What a request waits for" in docs/charging.md.
+    /// The rows are those of "What a request waits for" in docs/charging.md, and of "Waiting for other pods" in
+    /// docs/internals/reservations.md.
     #[test]
     fn each_obstacle_has_its_documented_wait() {
         let soon = Duration::from_secs(1);

@@ -141,7 +141,8 @@ pub(in crate::server) async fn serve(
                             event,
                             %error,
                             times,
-                            "a connection could not be accepted (logged at most once a minute)"
+                            "a connection could not be accepted. If there are too many open files, raise the hard \
+                             limit (ulimit -Hn) or lower proxy.max_connections (logged at most once a minute)"
                         );
                     }
                     tokio::time::sleep(ACCEPT_RETRY_DELAY).await;

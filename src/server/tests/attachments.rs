@@ -83,7 +83,7 @@ async fn ratios((path, body): (&str, String), prompt: u64, fault: &str) -> [f64;
 }
 
 #[tokio::test]
-async fn reported_usage_is_charged_exactly_and_the_manual_has_the_other_ratios() {
+async fn reported_usage_is_charged_exactly_and_the_docs_have_the_other_ratios() {
     let mut table = String::new();
     for (kind, media, bytes, tokens) in KINDS {
         table += &format!("| {kind} | {} kB | {tokens} |", bytes / 1_000);
@@ -102,8 +102,9 @@ async fn reported_usage_is_charged_exactly_and_the_manual_has_the_other_ratios()
         }
         table += "\n";
     }
-    let manual = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/charging.md")).unwrap();
-    assert!(manual.contains(&table), "docs/charging.md should have:\n{table}");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/internals/reservations.md");
+    let page = std::fs::read_to_string(path).unwrap();
+    assert!(page.contains(&table), "{path} should have:\n{table}");
 }
 
 #[tokio::test]
