@@ -13,7 +13,7 @@ use crate::Usd;
 /// The newest record format that this release reads.
 const VERSION: u64 = 1;
 
-/// One usage record. `docs/record-format.md` describes the fields. An absent count is zero.
+/// One usage record. `docs/usage-records.md` describes the fields. An absent count is zero.
 #[derive(Debug, PartialEq, Eq)]
 #[non_exhaustive]
 #[allow(missing_docs)]

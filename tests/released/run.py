@@ -53,8 +53,8 @@ def stage(folder: Path) -> dict[str, dict[str, object]]:
             (folder / entry.name).symlink_to(entry)
     archive = subprocess.run(["git", "archive", RELEASE], cwd=ROOT, check=True, stdout=subprocess.PIPE).stdout
     subprocess.run(["tar", "-x"], cwd=released, check=True, input=archive)
-    # A test requires this page to list every field of today's usage records, to which a release may add.
-    shutil.copy(ROOT / "docs/record-format.md", released / "docs")
+    # A test reads this page under its former name. It must list every field of today's records, to which a release may add.
+    shutil.copy(ROOT / "docs/usage-records.md", released / "docs" / "record-format.md")
 
     targets = {path.stem: {"path": f"tests/{path.name}"} for path in released.glob("tests/*.rs")}
     targets |= {path.parent.name: {"path": str(path.relative_to(released))} for path in released.glob("tests/*/main.rs")}

@@ -181,7 +181,7 @@ fn check_callers_file(text: &str) -> Result<(), String> {
 fn check_collector(text: &str) -> Result<(), String> {
     let page = file("docs/usage-records.md");
     let mut fields = text.split("from: attributes.").skip(1).filter_map(|rest| rest.split([',', ' ']).next());
-    match fields.find(|field| !page.contains(&format!("\"{field}\":"))) {
+    match fields.find(|field| !page.contains(&format!("`{field}`"))) {
         Some(field) => Err(format!("usage records have no field {field}")),
         None => Ok(()),
     }

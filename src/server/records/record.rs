@@ -1,4 +1,4 @@
-//! The format of a usage record (docs/record-format.md).
+//! The format of a usage record (docs/usage-records.md).
 //!
 //! Invariants: a record has no prompt, response, query string or credential, and all text from outside is shortened.
 //! Later releases only add fields.

@@ -49,7 +49,7 @@ fn records_have_the_fields_of_version_1_and_the_manual_lists_them() {
     let fixture: Vec<Value> = FIXTURE.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     assert_eq!(fields(&fixture).difference(&fields(&records)).count(), 0, "{records:?}");
     for (name, ..) in fields(&records) {
-        assert!(include_str!("../../../docs/record-format.md").contains(&format!("`{name}`")), "{name}");
+        assert!(include_str!("../../../docs/usage-records.md").contains(&format!("`{name}`")), "{name}");
     }
 }
 
