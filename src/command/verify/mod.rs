@@ -1,8 +1,8 @@
 //! `quotum verify`: tests the token limit of any OpenAI-compatible gateway, by what a stub upstream receives.
 //!
-//! Gateways mean different things by "100,000 tokens a minute", so a limit counts as exceeded only if the traffic breaks
-//! all three rules in `rule`. A request's tokens count at the moment when it reaches the stub. To judge `retry-after`,
-//! the command repeats the last rejected request after half of that time, and again after all of it.
+//! Gateways mean different things by "100,000 tokens a minute", so a limit counts as exceeded only if the traffic
+//! breaks all three rules in `rule`. A request's tokens count at the moment when it reaches the stub. To judge
+//! `retry-after`, the command repeats the last rejected request after half of that time, and again after all of it.
 //!
 //! Invariant: no load is sent until one request through each URL has reached the stub.
 
