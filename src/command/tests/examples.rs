@@ -138,7 +138,8 @@ fn check_yaml(text: &str) -> Result<(), String> {
     }
     let entry = json!({"model_name": "m", "litellm_params": {"model": "openai/m", "api_key": "sk-a", "tpm": 1000}});
     let is_part = value.get("model_info").or(value.get("quotum")).is_some();
-    if is_part || value["model_list"] == json!([]) {
+    let has_only_settings = value.get("litellm_settings").is_some() && value.get("model_list").is_none();
+    if is_part || has_only_settings || value["model_list"] == json!([]) {
         value["model_list"] = json!([entry]);
         if let Some(about) = value.as_object_mut().and_then(|file| file.remove("model_info")) {
             value["model_list"][0]["model_info"] = about;
@@ -180,7 +181,7 @@ fn check_callers_file(text: &str) -> Result<(), String> {
 fn check_collector(text: &str) -> Result<(), String> {
     let page = file("docs/usage-records.md");
     let mut fields = text.split("from: attributes.").skip(1).filter_map(|rest| rest.split([',', ' ']).next());
-    match fields.find(|field| !page.contains(&format!("\"{field}\":"))) {
+    match fields.find(|field| !page.contains(&format!("`{field}`"))) {
         Some(field) => Err(format!("usage records have no field {field}")),
         None => Ok(()),
     }
