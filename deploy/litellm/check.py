@@ -44,7 +44,7 @@ def verdict(statuses: dict[str, list[int]]) -> tuple[bool, str]:
     admitted = sum(codes.count(200) for codes in statuses.values())
     counts = f"{len(statuses)} pods admitted {admitted} of {LIMIT * len(statuses)} requests, with a limit of {LIMIT}."
     if admitted > LIMIT:
-        return False, f"Not shared: {counts} Check that each pod runs quotum and has QUOTUM_SEEDS."
+        return False, f"Not shared: {counts} Check that each pod runs quotum and has QUOTUM_SEEDS, but no QUOTUM_DRY_RUN."
     if admitted < LIMIT:
         return False, f"Part of the limit is unused: {counts} If the pods are new, try again. Otherwise read the status page."
     return True, f"Shared: {counts}"

@@ -27,7 +27,6 @@ const PAGES: &[(&str, &str)] = pages![
     "caller-limits",
     "budgets",
     "batch-jobs",
-    "dry-run",
     "jwt",
     "providers",
     "self-hosted",
@@ -48,20 +47,17 @@ const PAGES: &[(&str, &str)] = pages![
     "guarantees-reference",
     "charging",
     "upstreams",
-    "record-format",
     "litellm-config",
     "litellm-reference",
     "sidecar-reference",
     "python-reference",
     "envoy-settings",
-    "rivals",
     "tested",
-    "older-versions",
     "glossary",
 ];
 
 /// Names that earlier releases accepted, each with the page that has its text.
-const FORMER_NAMES: [(&str, &str); 9] = [
+const FORMER_NAMES: [(&str, &str); 13] = [
     ("api-keys", "caller-limits"),
     ("concurrency", "caller-limits"),
     ("cloud-identity", "providers"),
@@ -71,6 +67,10 @@ const FORMER_NAMES: [(&str, &str); 9] = [
     ("with-and-without", "choosing"),
     ("python-frameworks", "python"),
     ("usage-reports", "usage-records"),
+    ("record-format", "usage-records"),
+    ("dry-run", "production"),
+    ("rivals", "choosing"),
+    ("older-versions", "upgrading"),
 ];
 
 /// Returns the text of a page.

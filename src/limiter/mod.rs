@@ -144,6 +144,18 @@ impl Limiter {
         self.inner.preset
     }
 
+    /// Returns whether `QUOTUM_DRY_RUN` was set when this limiter was built.
+    #[doc(hidden)]
+    pub fn is_dry_run(&self) -> bool {
+        self.inner.dry_run.is_some()
+    }
+
+    /// Returns how many rejections by each per-caller quota a dry run has overridden since the last call.
+    #[cfg(feature = "pod")]
+    pub(crate) fn take_overridden(&self) -> dry_run::Counts {
+        self.inner.dry_run.as_ref().map(dry_run::Overridden::take).unwrap_or_default()
+    }
+
     /// Returns the current time on the limiter's clock.
     pub fn now(&self) -> Timestamp {
         self.inner.clock.now()

@@ -224,7 +224,11 @@ fn check_console(text: &str) -> Result<(), String> {
     if !read.status.success() {
         return Err(String::from_utf8_lossy(&read.stderr).into_owned());
     }
-    let text = text.replace("\\\n", " ");
+    // A quoted argument is one word.
+    let join_quoted =
+        |(index, part): (usize, &str)| if index % 2 == 1 { part.replace(' ', "_") } else { part.to_owned() };
+    let join_line = |line: &str| String::from_iter(line.split_inclusive('"').enumerate().map(join_quoted)) + "\n";
+    let text: String = text.replace("\\\n", " ").lines().map(join_line).collect();
     let commands = text.lines().flat_map(|line| line.split(" #").next().unwrap_or_default().split(['|', ';', '&']));
     for command in commands {
         let words: Vec<&str> = command.split_whitespace().collect();

@@ -61,7 +61,7 @@ pub(super) struct Data {
 impl Data {
     pub(super) fn read(text: Text<'_>) -> Self {
         let start = text.prefix(MAX_HEADER + SIGNATURE_LENGTH);
-        let header = data_url_header(&start);
+        let header = inline_url_header(&start);
         let header_length = header.map_or(0, str::len);
         let content = &start[header_length..];
 
@@ -105,7 +105,7 @@ impl Evidence {
 }
 
 /// Returns the start of a data URL, up to and including its comma.
-fn data_url_header(start: &str) -> Option<&str> {
+fn inline_url_header(start: &str) -> Option<&str> {
     let scheme = start.trim_start().get(.."data:".len())?;
     let header = &start[..=start.find(',')?];
     // A log of server-sent events begins with `data:` too.

@@ -143,7 +143,7 @@ impl Caller {
     #[cold]
     fn admit_in_dry_run(&self, claim: Claim, denied: CallerDenied) -> Result<CallerPermit, CallerDenied> {
         let Some(overridden) = &self.of.inner.dry_run else { return Err(denied) };
-        overridden.count(&denied);
+        overridden.count(&denied.template, denied.denied.by());
 
         let mut starts = [UNCHARGED; MAX_LIMITS];
         for (start, limited) in starts.iter_mut().zip(&self.of.limits) {
