@@ -68,6 +68,9 @@ fn all_documented_examples_are_valid() {
             "rust" | "rust,no_run" => check_rust(&example.page),
             "rust,ignore" if is_compiled_elsewhere(&example.text) => Ok(()),
             "yaml" => check_yaml(&example.text),
+            "json" => {
+                serde_json::from_str::<serde_json::Value>(&example.text).map(drop).map_err(|error| error.to_string())
+            }
             "toml" => check_cargo_features(&example.text),
             "console" => check_console(&example.text),
             "dockerfile" => check_wheel_name(&example.text),

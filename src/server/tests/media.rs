@@ -59,10 +59,8 @@ async fn files_and_encrypted_reasoning_reserve_far_fewer_tokens_than_bytes() {
         ("/v1/responses", json!({"type": "reasoning", "encrypted_content": data})),
         ("/v1/responses", json!({"type": "image_generation_call", "result": data})),
     ] {
-        // A file without counted pages has a cautious first estimate, which is capped at a third of the limit.
-        let is_file = ["document", "file", "input_file"].map(Value::from).contains(&part["type"]);
         let (bench, asked) = (bench("").await, parts(path, vec![part]));
-        assert_eq!(reserves(&bench, asked.clone(), 6_000).await, if is_file { 33 } else { 30 }, "{path}");
+        assert_eq!(reserves(&bench, asked.clone(), 6_000).await, 33, "{path}");
         assert_eq!(reserves(&bench, asked, 6_000).await, 6, "{path}");
         assert_eq!(reserves(&bench, text(100), 0).await, 30, "the estimate for text is unchanged");
     }
