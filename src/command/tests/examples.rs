@@ -71,6 +71,7 @@ fn all_documented_examples_are_valid() {
             "json" => {
                 serde_json::from_str::<serde_json::Value>(&example.text).map(drop).map_err(|error| error.to_string())
             }
+            "diff" => check_diff(&example.text),
             "toml" => check_cargo_features(&example.text),
             "console" => check_console(&example.text),
             "dockerfile" => check_wheel_name(&example.text),
@@ -84,6 +85,13 @@ fn all_documented_examples_are_valid() {
             panic!("{}:{}: {why}", example.page, example.line);
         }
     }
+}
+
+/// Checks that LiteLLM's values have each line that a diff removes.
+fn check_diff(text: &str) -> Result<(), String> {
+    let values = file("deploy/litellm/callback.yaml");
+    let missing = text.lines().filter_map(|line| line.strip_prefix('-')).find(|line| !values.contains(line));
+    missing.map_or(Ok(()), |line| Err(format!("deploy/litellm/callback.yaml has no line `{line}`")))
 }
 
 fn is_compiled_elsewhere(excerpt: &str) -> bool {
