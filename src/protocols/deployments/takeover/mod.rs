@@ -39,9 +39,18 @@ pub(crate) struct Takeover {
     pub(crate) ticks: u32,
     /// The rights that this replica has issued or restored from its state file, and has not taken back.
     pub(crate) issued: u64,
+    /// The sum of all known transfers at the last tick.
+    transferred: u64,
 }
 
 impl Takeover {
+    /// Returns a gap without what has been transferred since the last tick. Rights that keep moving between two pods
+    /// can be missing from both of their rows in every tick.
+    pub(crate) fn without_moving_rights(&mut self, gap: i64, transferred: u64) -> i64 {
+        let moved = transferred.saturating_sub(std::mem::replace(&mut self.transferred, transferred));
+        if self.gap > 0 && gap > 0 { gap.saturating_sub_unsigned(moved).max(0) } else { gap }
+    }
+
     /// Records the gap that one tick has found.
     pub(crate) fn observe(&mut self, gap: i64) {
         if gap.signum() != self.gap.signum() {
