@@ -226,6 +226,11 @@ impl Handle {
         &self.current().deployment.policy
     }
 
+    #[cfg(feature = "server")]
+    pub(crate) fn is_dry_run(&self) -> bool {
+        self.deployment.inner.dry_run.is_some()
+    }
+
     /// Returns the limiter's preset.
     #[doc(hidden)]
     pub fn preset(&self) -> Option<Preset> {

@@ -158,6 +158,9 @@ fn switch_observes_every_limit_but_still_authenticates() {
     assert_eq!([counted(pod, "a", "", "rate"), counted(pod, "a", "", "usd per year")], [3.0, 2.0]);
     assert_eq!([counted(pod, "", "team", "requests per 100d"), counted(pod, "", "team", "usd per year")], [3.0, 2.0]);
 
+    assert_eq!(status_code(&pod.chat(&format!("{AS_ALICE}x-stub-fault: 429\r\n"))), 429);
+    assert_eq!(statuses(pod, 1), [200], "a provider's 429 must not pause the deployment");
+
     assert_eq!(pod.metric("quotum_dry_run"), 1.0);
     assert!(pod.printed_status().lines().nth(1).unwrap().starts_with("DRY RUN: QUOTUM_DRY_RUN is set"));
     assert_eq!(pod.logged("This is a dry run"), 1);

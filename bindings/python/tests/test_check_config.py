@@ -37,10 +37,16 @@ def check(tmp_path, capsys):
         (entry("tpm: 10", "{ limit_id: a }") + entry("tpm: 20", "{ limit_id: a }"), "entry 2 of model_list"),
         (entry("tpm: 10", "{ max_parallel_requests: lots }"), "max_parallel_requests"),
         ("  - { api_key: sk-secret, [ }\n", "config.yaml:2 is not valid YAML"),
+        ("  - { api_key: *sk-secret }\n", "config.yaml:2 is not valid YAML: found undefined alias"),
+        (entry("tpm: os.environ/SECRET"), "tpm: 'os.environ/SECRET' is not a whole number"),
+        (entry("tpm: 1", "{ provider: os.environ/SECRET }"), "`os.environ/SECRET` is not one of"),
+        (entry("tpm: 1", "{ wait: soon }, id: twice") + entry("tpm: 1", "{}, id: twice"), "wait"),
+        (entry("api_version: 2024-13-45"), "config.yaml has an impossible date"),
         ("  - gpt\n", "entry 1 of model_list must be a mapping"),
     ],
 )
-def test_an_invalid_file_fails_with_the_cause(check, entries, expected):
+def test_an_invalid_file_fails_with_the_cause(check, entries, expected, monkeypatch):
+    monkeypatch.setenv("SECRET", "sk-secret")
     code, output = check(f"model_list:\n{entries}")
     assert code == 1
     assert expected in output
@@ -56,9 +62,15 @@ def test_a_valid_file_passes_without_its_keys(check, encoding):
     assert "No preset is set" in output
 
 
+def test_values_that_litellm_converts_pass(check):
+    assert check("model_list:\n" + entry("tpm: '1000.0'", "{ limit_id: 2025-01-01 }"))[0] == 0
+
+
 def test_included_files_and_variables_are_read(check, tmp_path, monkeypatch):
-    (tmp_path / "more.yaml").write_text("model_list:\n" + entry("tpm: os.environ/TEAM_TPM"))
-    text = f"include: [more.yaml]\nmodel_list:\n{entry('tpm: 1')}"
+    (tmp_path / "teams").mkdir()
+    (tmp_path / "teams/all.yaml").write_text("include: [more.yaml, more.yaml, ../config.yaml]")
+    (tmp_path / "teams/more.yaml").write_text("model_list:\n" + entry("tpm: os.environ/TEAM_TPM"))
+    text = f"include: [teams/all.yaml]\nmodel_list:\n{entry('tpm: 1')}"
 
     monkeypatch.setenv("TEAM_TPM", "5000")
     assert "Deployments with limits: 2." in check(text)[1]

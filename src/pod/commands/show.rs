@@ -167,6 +167,7 @@ fn show_dry_run(counts: &WouldRefuse, lines: &mut String) -> Result {
     let limit = match counts.limit.as_str() {
         "rate" => "tokens or requests".to_owned(),
         "parallel_requests" => "requests in flight".to_owned(),
+        "blocked" => "any request, because it is 0 or has an invalid setting".to_owned(),
         "usd, no price" => "dollars, for lack of a price".to_owned(),
         limit => limit.replacen("usd", "dollars", 1).replace('_', " "),
     };

@@ -66,7 +66,7 @@ function showProblems(status) {
 }
 
 function dryRunLimit({ deployment, each, limit }) {
-  const names = { rate: "tokens or requests", parallel_requests: "requests in flight", "usd, no price": "dollars, for lack of a price" };
+  const names = { rate: "tokens or requests", parallel_requests: "requests in flight", blocked: "any request, because it is 0 or has an invalid setting", "usd, no price": "dollars, for lack of a price" };
   return `the limit of ${each ? `each ${each}` : deployment} on ${names[limit] ?? words(limit).replace(/^usd/, "dollars")}`;
 }
 

@@ -73,6 +73,7 @@ fn pause(route: &Route<Backend>, request: &Request<'_>, accounts: Accounts) -> O
         .max(route.health.pause_of(request.sender))
         .max(route.to.accounts.pause_of(accounts, request.sender));
 
-    // Providers rate-limit token counting separately, so pauses do not apply to it.
-    if request.prompts.are_only_counted() { None } else { left.map(Availability::Paused) }
+    // Providers rate-limit token counting separately, so pauses do not apply to it. A dry run holds no request back.
+    let is_exempt = request.prompts.are_only_counted() || route.to.limits.handle.is_dry_run();
+    if is_exempt { None } else { left.map(Availability::Paused) }
 }

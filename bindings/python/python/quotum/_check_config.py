@@ -1,12 +1,14 @@
 """`python -m quotum check-config`: checks LiteLLM's config file with the code that the callback runs at its start.
 
-Invariant: it contacts nothing, and needs no provider's key.
+Invariant: it contacts nothing, needs no provider's key, and prints none.
 """
 
 from __future__ import annotations
 
+import datetime
 import json
 import os
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -15,6 +17,10 @@ from typing import Any
 __all__ = ["Findings", "check"]
 
 _VARIABLE = "os.environ/"
+_SHORTEST_SECRET = 8
+_QUOTED_TEXT = re.compile(r""" ['"].{3,}['"]""")
+# LiteLLM converts such a text in litellm_params to a number.
+_WHOLE_DECIMAL = re.compile(r"(\d+)\.0*")
 
 
 @dataclass
@@ -28,10 +34,11 @@ class Findings:
 def check(path: Path) -> Findings:
     """Raises ValueError if the file cannot be read, or if a variable of quotum is invalid."""
     config = _read_with_includes(path)
+    references: dict[str, str] = {}
     for name, value in _mapping(config, "environment_variables").items():
-        if (resolved := _resolve(value)) is not None:
+        if (resolved := _resolve(value, references)) is not None:
             os.environ[str(name)] = str(resolved)
-    config = _resolve(config)
+    config = _resolve(config, references)
 
     # These imports come late, because they read the variables. LiteLLM would also download its prices.
     os.environ["LITELLM_LOCAL_MODEL_COST_MAP"] = "True"
@@ -42,6 +49,9 @@ def check(path: Path) -> Findings:
     if handler.pod.preset is None and not findings.warnings:
         findings.warnings.append(handler.pod.PRESET_SUGGESTION)
     _check_deployments(config, findings)
+
+    findings.problems = [_without_secrets(problem, references) for problem in findings.problems]
+    findings.warnings = [_without_secrets(warning, references) for warning in findings.warnings]
     return findings
 
 
@@ -84,22 +94,40 @@ def _deployments(config: Mapping[str, Any]) -> dict[str, Mapping[str, Any]]:
         if not isinstance(entry, Mapping):
             raise ValueError(f"entry {number} of model_list must be a mapping")
         about = _mapping(entry, "model_info")
-        name = str(about.get("id") or f"{entry.get('model_name')} (entry {number} of model_list)")
-        deployments[name] = {**entry, "litellm_params": _mapping(entry, "litellm_params"), "model_info": {**about, "id": name}}
+        name = str(about.get("id") or "")
+        if not name or name in deployments:
+            name = f"{entry.get('model_name')} (entry {number} of model_list)"
+
+        params = {key: _as_number(value) for key, value in _mapping(entry, "litellm_params").items()}
+        deployments[name] = {**entry, "litellm_params": params, "model_info": {**about, "id": name}}
     return deployments
 
 
-def _read_with_includes(path: Path) -> dict[str, Any]:
-    """As in LiteLLM, an included file extends the lists of the main file, and replaces its other sections."""
-    config = _read(path)
-    includes = config.pop("include", None) or []
-    if not isinstance(includes, list):
-        raise ValueError("include must be a list of files")
+def _as_number(value: Any) -> Any:
+    decimal = _WHOLE_DECIMAL.fullmatch(value) if isinstance(value, str) else None
+    return int(decimal[1]) if decimal else value
 
-    for name in includes:
-        for key, value in _read(path.parent / str(name)).items():
+
+def _read_with_includes(root: Path) -> dict[str, Any]:
+    """As in LiteLLM, an included file extends the lists of the earlier files, and replaces their other sections."""
+    config: dict[str, Any] = {}
+    paths = [root]
+    for path in paths:
+        sections = _read(path)
+        names = sections.pop("include", None) or []
+        if not isinstance(names, list):
+            raise ValueError(f"{path}: include must be a list of files")
+
+        for key, value in sections.items():
             is_extended = isinstance(value, list) and isinstance(config.get(key), list)
             config[key] = config[key] + value if is_extended else value
+
+        for name in names:
+            # A nested file may also be beside the main one.
+            places = [path.parent / str(name), root.parent / str(name)]
+            included = next(filter(Path.exists, places), places[0])
+            if included.resolve() not in map(Path.resolve, paths):
+                paths.append(included)
     return config
 
 
@@ -110,11 +138,14 @@ def _read(path: Path) -> dict[str, Any]:
         config = yaml.safe_load(path.read_bytes())
     except OSError as error:
         raise ValueError(f"cannot read {path}: {error.strerror}") from None
+    except ValueError:
+        raise ValueError(f"{path} has an impossible date or number. Put that value in quotes") from None
     except yaml.YAMLError as error:
-        # The error's own text quotes the line, which may have a key.
+        # The error quotes the file, which may have a key.
+        problem = _QUOTED_TEXT.sub("", getattr(error, "problem", None) or type(error).__name__)
         mark = getattr(error, "problem_mark", None)
         place = f"{path}:{mark.line + 1}" if mark else str(path)
-        raise ValueError(f"{place} is not valid YAML: {getattr(error, 'problem', None) or type(error).__name__}") from None
+        raise ValueError(f"{place} is not valid YAML: {problem}") from None
 
     if not isinstance(config, dict):
         raise ValueError(f"{path} is not a config of LiteLLM, which has sections such as model_list")
@@ -128,12 +159,24 @@ def _mapping(parent: Mapping[str, Any], name: str) -> Mapping[str, Any]:
     return section
 
 
-def _resolve(value: Any) -> Any:
-    """Replaces each `os.environ/NAME` with the value of that variable, or with None."""
+def _resolve(value: Any, references: dict[str, str]) -> Any:
+    """Replaces each `os.environ/NAME` with that variable's value or None, and adds it to `references` under the value."""
     if isinstance(value, Mapping):
-        return {key: _resolve(part) for key, part in value.items()}
+        return {key: _resolve(part, references) for key, part in value.items()}
     if isinstance(value, list):
-        return [_resolve(part) for part in value]
-    if isinstance(value, str) and value.startswith(_VARIABLE):
-        return os.environ.get(value.removeprefix(_VARIABLE))
-    return value
+        return [_resolve(part, references) for part in value]
+    if isinstance(value, datetime.date):
+        return value.isoformat()
+    if not isinstance(value, str) or not value.startswith(_VARIABLE):
+        return value
+
+    resolved = os.environ.get(value.removeprefix(_VARIABLE))
+    references[resolved or ""] = value
+    return resolved
+
+
+def _without_secrets(message: str, references: Mapping[str, str]) -> str:
+    for value in sorted(references, key=len, reverse=True):
+        if len(value) >= _SHORTEST_SECRET:
+            message = message.replace(value, references[value]).replace(repr(value)[1:-1], references[value])
+    return message

@@ -17,8 +17,8 @@ __all__ = ["ClientRequest", "Reporter"]
 
 # The status of a request whose client disconnected before the response, as in nginx.
 _CLIENT_LEFT = 499
-# Fields of LiteLLM's log entry: whether an attempt awaits its result, and the id of the response that has been counted.
-_IS_SENT = "quotum_is_sent"
+# Fields of LiteLLM's log entry: whether the latest attempt was `sent` or has `failed`, and the id of the counted response.
+_STATE = "quotum_state"
 _COUNTED = "quotum_counted"
 
 
@@ -47,6 +47,8 @@ class Reporter:
         self._pod = pod
         # The model of each deployment, by the deployment's name.
         self.models: dict[str, str] = {}
+        # The deployments with a limit of 0 or an invalid setting. Only a dry run sends them requests.
+        self.blocked: set[str] = set()
 
     def arrived(self, request: ClientRequest, auth: Any, model: Any) -> None:
         if request.pod is not None or not model:
@@ -61,14 +63,16 @@ class Reporter:
             request.model = self.models[deployment]
             request.deployment = deployment
 
-    def sent(self, entry: MutableMapping[str, Any]) -> None:
-        entry[_IS_SENT] = True
+    def sent(self, deployment: str, entry: MutableMapping[str, Any]) -> None:
+        entry[_STATE] = "sent"
+        if deployment in self.blocked:
+            self._report(deployment, {"event": "blocked"})
 
     def served(self, deployment: str, event: MutableMapping[str, Any], response: Any) -> None:
-        """Counts a success event, unless it repeats earlier usage. LiteLLM logs some calls twice."""
+        """Counts a success event, unless it repeats earlier usage. LiteLLM logs some calls twice, and some failures too."""
         logged = event.get("standard_logging_object") or {}
         response_id = str(logged.get("id"))
-        if event.get(_COUNTED) == response_id or not _unreserved.has_run_model(event):
+        if event.get(_COUNTED) == response_id or event.get(_STATE) == "failed" or not _unreserved.has_run_model(event):
             return
         event[_COUNTED] = response_id
 
@@ -80,9 +84,11 @@ class Reporter:
 
     def failed(self, deployment: str, entry: Mapping[str, Any], error: BaseException | None) -> None:
         """Counts an attempt's error, if the attempt was sent. A translated call reports its error twice."""
-        was_sent = isinstance(entry, MutableMapping) and entry.pop(_IS_SENT, False)
-        if not was_sent or error is None or _caller_limits.is_hang_up(error):
+        if not isinstance(entry, MutableMapping) or entry.get(_STATE) != "sent":
             return
+        if error is None or _caller_limits.is_hang_up(error):
+            return
+        entry[_STATE] = "failed"
 
         written = getattr(error, "status_code", None)
         status = written if isinstance(written, int) and 100 <= written < 600 else 500

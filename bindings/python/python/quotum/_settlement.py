@@ -203,6 +203,9 @@ def outcome(error: BaseException) -> Literal["unsent", "rejected", "failed", "ab
     for _ in range(8):
         if isinstance(cause, (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout)):
             return "unsent"
+        # LiteLLM's Rust client, which sends some Messages requests, marks a failure to connect in this way.
+        if hasattr(cause, "messages_connect_origin"):
+            return "unsent"
         if cause is None:
             break
         cause = cause.__cause__ or cause.__context__

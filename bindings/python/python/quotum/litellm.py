@@ -183,10 +183,10 @@ class Callback(CustomLogger):
         self._declared.update(models, lambda name: _declared(name, by_name[name], limits[name]) | classes | {"model_name": self._reporter.models[name]})
         for hint in hints.values():
             _notices.hint(hint["why"], hint["resolve"])
-        for name in sorted(paused - self._closed):
+        for name in sorted(paused - self._reporter.blocked):
             _log.warning("The deployment %r of the model %r has a limit of 0, so quotum %s it no requests.", name, by_name[name].get("model_name"), "would send" if self.pod.is_dry_run else "sends")
-        if not self.pod.is_dry_run:
-            self._closed = (self._closed - limits.keys()) | paused | self._declared.problems.keys()
+        self._reporter.blocked = (self._reporter.blocked - limits.keys()) | paused | self._declared.problems.keys()
+        self._closed = set() if self.pod.is_dry_run else self._reporter.blocked
         self._limits.update(limits)
         self._is_declared = True
 
@@ -568,7 +568,7 @@ class Callback(CustomLogger):
         """The last that LiteLLM calls before it connects. It listens to no refusal here, so what lay too
         long since the hook above is charged where it arrives, whether there is room or not.
         """
-        self._reporter.sent(kwargs)
+        self._reporter.sent(self._name_in_event(kwargs), kwargs)
         if (number := _sync.written(kwargs)) is not None:
             kwargs[_STASH], kwargs[_LEARNS], kwargs[_SYNC] = number, True, True
             return

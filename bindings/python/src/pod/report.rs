@@ -29,6 +29,8 @@ enum Event {
     Served { input: u64, cached_input: u64, output: u64, usd: Option<f64> },
     /// An attempt has failed. It has no status if the upstream was unreachable.
     Failed { status: Option<u16> },
+    /// A dry run has let an attempt through to a deployment with a limit of 0 or an invalid setting.
+    Blocked,
 }
 
 impl Report {
@@ -64,6 +66,7 @@ impl Report {
                 };
                 telemetry.answered(&self.deployment, outcome.name());
             }
+            Event::Blocked => telemetry.dry_run().count_deployment(&self.deployment, "blocked"),
         }
     }
 }

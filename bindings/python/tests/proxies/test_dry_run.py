@@ -10,7 +10,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from fleet import Fleet, config, deployment
-from machine import in_a_window_with, starting, until
+from machine import free_ports, in_a_window_with, starting, until
 
 MODEL_RPM = 12
 KEY_RPM = 6
@@ -26,12 +26,14 @@ async def check(request, api_key):
 
 
 def written(base):
+    closed = f"http://127.0.0.1:{free_ports(1)[0]}"
     whole = config(
         deployment(base, number="limited", rpm=MODEL_RPM),
         deployment(base, number="free", model="free"),
         deployment(base, number="paused", model="paused", rpm=0),
         deployment(base, number="invalid", model="invalid", rpm=10, about={"quotum": {"edge": "soon"}}),
         deployment(base, number="retired", model="retired", rpm=1_000),
+        deployment(closed, number="down", model="down", name="anthropic/claude-sonnet-4-5", rpm=1_000),
         router={"num_retries": 0, "disable_cooldowns": True},
     )
     whole["general_settings"]["custom_auth"] = "auth.check"
@@ -91,6 +93,8 @@ def test_a_dry_run_serves_what_litellm_serves_and_reports_the_rest(fleet, versio
     # A request can be counted while quota moves between the pods.
     assert 2 * MODEL_RPM <= total(fleet, "quotum_would_refuse_total", deployment="limited") < 3 * MODEL_RPM
     assert 2 * KEY_RPM <= total(fleet, "quotum_would_refuse_total", each="key") <= 2 * KEY_RPM + 3
+    for blocked in ("paused", "invalid"):
+        assert total(fleet, "quotum_would_refuse_total", deployment=blocked, limit="blocked") == 3
     assert total(fleet, "quotum_dry_run") == 3
 
 
@@ -119,6 +123,13 @@ def test_the_metrics_count_what_clients_and_the_upstream_saw(fleet):
     assert total(fleet, "quotum_requests_total", status="200") == before + 6
     assert total(fleet, "quotum_requests_total", model="retired", status="404") == 3
     assert total(fleet, "quotum_requests_total", model="", status="400") == 3
+
+
+def test_an_upstream_that_refuses_connections_is_unreachable_on_every_route(fleet):
+    body = {"model": "down", "messages": [{"role": "user", "content": "Hello."}], "max_tokens": 5}
+    for path in ("/v1/chat/completions", "/v1/messages"):
+        assert fleet.pods[0].post(path, body).status_code == 500
+    assert total(fleet, "quotum_upstream_responses_total", deployment="down", outcome="unreachable") == 2
 
 
 def test_both_limits_hold_after_a_rollout_without_the_switch(fleet):
