@@ -174,6 +174,7 @@ impl Zone {
     }
 
     /// Returns the local day that starts at `start`, or `None` if none does.
+    #[doc(hidden)]
     pub fn day_starting(&self, start: Timestamp) -> Option<Day> {
         Some(self.day_at(start)).filter(|day| day.start == start)
     }
