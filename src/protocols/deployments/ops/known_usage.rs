@@ -123,8 +123,9 @@ impl Deployments {
     }
 
     /// Returns whether an older peer has yet to show if it keeps a record of this quota's usage.
-    pub(super) fn awaits_summary(&self, pods: &CountedPods, key: KeyNo, now: Timestamp) -> bool {
-        let older = pods.peers.iter().filter(|peer| peer.is_older && peer.is_reachable).map(|peer| peer.id);
+    pub(super) fn awaits_summary(&self, fleet: &Fleet, pods: &CountedPods, key: KeyNo, now: Timestamp) -> bool {
+        let reachable = pods.peers.iter().filter(|peer| peer.is_reachable).map(|peer| peer.id);
+        let older = reachable.filter(|id| may_be_older(*id, fleet.roster.me()));
         // A peer that has just ended is awaited until the end of this tick, when its windows are marked.
         let mut awaited = older.chain(self.recount.ticks_without_summary.keys().copied());
         let state = &self.limits.keys[key];
@@ -152,7 +153,7 @@ impl Deployments {
 
         let me = fleet.roster.me();
         let ids = fleet.roster.everybody().map(|(id, ..)| id);
-        let older = BTreeSet::from_iter(ids.filter(|id| *id < me && fleet.is_reachable(*id, now)));
+        let older = BTreeSet::from_iter(ids.filter(|id| may_be_older(*id, me) && fleet.is_reachable(*id, now)));
 
         // A peer can end before its summary is overdue. It then counts as one that sends none.
         let recount = &mut self.recount;
@@ -304,4 +305,9 @@ impl Deployments {
             self.recount.history.record(row, [usage.reserved, usage.refunded], now);
         }
     }
+}
+
+/// Returns whether a peer may have started before this replica. Each start time is by the replica's own clock.
+fn may_be_older(peer: ReplicaId, me: ReplicaId) -> bool {
+    peer != me && peer.started() <= me.started().plus(EPSILON * 2)
 }
