@@ -220,7 +220,10 @@ def test_added_and_deleted_models_are_noticed_without_a_request(program):
     poll(True)
     assert program.used() == {"chat": 1}, "a model that is being replaced keeps its usage"
     poll(True), poll(True)
-    assert program.used() == {} and '"chat"' not in program.callback.pod.metrics()
+    assert program.used() == {}
+    # The counters of past traffic stay, as in the proxy, so that the next scrape still sees them.
+    left = {line.split("{")[0] for line in program.callback.pod.metrics().splitlines() if '"chat"' in line}
+    assert left == {"quotum_tokens_total", "quotum_upstream_responses_total"}
 
 
 def test_a_model_without_an_id_keeps_its_name_when_its_limit_changes(program):
