@@ -176,6 +176,13 @@ impl Inner {
             return;
         }
 
+        // A view that holds a sender to be unreachable is outdated. With it, a takeover would issue the rights again that
+        // this replica gives to that sender.
+        let is_outdated = |view: &CachedFleet| received.iter().any(|(from, _)| !view.fleet.is_reachable(*from));
+        if self.callers.fleet.read().ignore_poison().as_ref().is_some_and(is_outdated) {
+            *self.callers.fleet.write().ignore_poison() = None;
+        }
+
         let now = self.now_for_callers();
         let mut effects = Effects::default();
         for (from, totals) in received {

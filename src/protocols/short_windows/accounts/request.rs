@@ -29,11 +29,10 @@ pub(super) fn request_rights(
     let RightsRequest { need, want, is_retry } = request;
 
     let primary = fleet.primary(name.caller, name.start);
-    // While pods come and go, two can each take the other for the primary. One that is asked in turn acts as the primary.
-    let is_asked_back = account.others.iter().any(|other| other.id == primary && other.need > 0);
-    if primary != fleet.me() && !is_asked_back {
+    if primary != fleet.me() && !account.is_asked_in_circle(primary, fleet.round_trip, now) {
         let index = account.index_of(primary);
         if account.others[index].try_request(is_retry, fleet.round_trip, now) {
+            account.asked_at = account.asked_at.min(now);
             messages.push((index, CallerOp::Ask { need, want }));
         }
         return true;

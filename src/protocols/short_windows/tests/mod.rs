@@ -58,6 +58,8 @@ struct World {
     messages: Vec<(usize, ReplicaId, CallerUpdate)>,
     /// Pairs of replicas that are partitioned from each other.
     partitions: Vec<(usize, usize)>,
+    /// The views of replicas that disagree with the others about the members.
+    views: BTreeMap<usize, Snapshot>,
     queued: BTreeMap<(usize, Ticket), (CallerId, u64)>,
     /// The lock-free counters of the caller handles that the test keeps, by replica and caller.
     wallets: BTreeMap<(usize, CallerId), Arc<CallerWallet>>,
@@ -80,6 +82,7 @@ impl World {
             replicas: Vec::new(),
             messages: mail,
             partitions: cut,
+            views: BTreeMap::new(),
             queued: parked,
             wallets,
             held,
@@ -106,6 +109,10 @@ impl World {
     /// Returns one replica's view of the membership. Each peer is a member for all windows in which it may take a
     /// share, and one before.
     fn fleet(&self, me: usize) -> Snapshot {
+        if let Some(view) = self.views.get(&me) {
+            return view.clone();
+        }
+
         let Replica { id, first, end, .. } = self.replicas[me];
         let heirs = self
             .replicas
@@ -321,6 +328,30 @@ fn caller_on_one_pod_gets_its_whole_limit_after_two_waits() {
     assert!(matches!(world.request(last, 7, 60, WAIT), Admission::Queued(_)));
     world.deliver_all();
     assert_eq!(world.decided.pop(), Some(Ok(())), "a request larger than either half is admitted");
+}
+
+#[test]
+fn request_is_served_while_replicas_take_each_other_for_the_primary_in_a_circle() {
+    for size in 2..=4 {
+        let mut world = World::new(size + 2, 100);
+        let circle = world.order(7).split_off(2);
+        let next_window = Timestamp::from_unix_ms(BEGIN + WINDOW);
+        for (me, next) in circle.iter().zip(circle.iter().cycle().skip(1)) {
+            // Each counts only the next one as a member of the running window.
+            let others = world.replicas.iter().enumerate().filter(|(other, _)| other != me);
+            let others = others.map(|(other, replica)| {
+                (replica.id, if other == *next { Timestamp::ZERO } else { next_window }, NEVER, true)
+            });
+            world.views.insert(*me, Snapshot::for_test((world.replicas[*me].id, next_window, NEVER), others));
+        }
+
+        assert!(matches!(world.request(circle[0], 7, 60, WAIT), Admission::Queued(_)));
+        for _ in 0..WAIT.as_millis() {
+            world.deliver_all();
+            world.wait(1);
+        }
+        assert_eq!(world.decided, [Ok(())], "a circle of {size}");
+    }
 }
 
 #[test]
