@@ -88,6 +88,7 @@ def with_kubectl() -> Iterator[Installation]:
 def without_a_cluster() -> Iterator[Installation]:
     """Covers each config and each exported list of seeds on the pages before the reference, and each example."""
     guides = re.findall(r"\(([\w-]+)\.md\)", page("SUMMARY").split("# Reference")[0])
+    gateway = yaml.safe_load(blocks("gateway", "yaml")[0])
     for guide in ["../README", *guides]:
         if guide == "kubernetes":  # Its config gets the preset from Helm.
             continue
@@ -95,6 +96,8 @@ def without_a_cluster() -> Iterator[Installation]:
         if ".preset(Preset::WholeLimit)" in (ROOT / f"docs/{guide}.md").read_text():  # A Rust program sets it in its code.
             variables = {**variables, "QUOTUM_PRESET": "whole_limit"}
         configs = [text for text in files if re.search(r"^(deployments|rls):", text, re.M)]
+        if "(gateway.md#run-it-on-one-machine)" in page(guide):  # Its steps replace sections of that example's config.
+            configs = [yaml.safe_dump(gateway | yaml.safe_load(config)) for config in configs]
         for number, config in enumerate(configs, 1):
             yield Installation(f"{guide}: config {number}", config, variables, "".join(files))
         if "QUOTUM_SEEDS" in variables and not configs:
