@@ -328,7 +328,8 @@ impl ClassShares {
             // own, and has priority within the class's share.
             let all = if number(index).is_heavy() { index - 1..=index } else { index..=index };
             let used_by_all: u128 = all.clone().map(|index| u128::from(self.used(number(index), used))).sum();
-            let is_idle = lends_all && all.clone().all(|index| self.asked(number(index), used) == 0);
+            let asked_so_far: u128 = all.clone().map(|index| u128::from(self.asked(number(index), used))).sum();
+            let is_idle = lends_all && asked_so_far == 0;
             // For an idle class, the period counts as over, which lends its whole share.
             let passed = if is_idle { ONE_MILLION } else { passed };
             let asked = all.map(|index| self.classes[index].term.asked).sum();
@@ -354,8 +355,9 @@ impl ClassShares {
             stake.seen = used_here;
 
             let unlent = whole * u128::from(ONE_MILLION - stake.lent) / u128::from(ONE_MILLION);
-            // Without the class's earlier demand, as in a replica that has just joined, its share is unknown.
-            let left = if asked == 0 { u64::MAX } else { unlent.saturating_sub(used_by_all) as u64 };
+            // Without the class's earlier demand, as in a replica that has just joined, its demand so far stands in.
+            let kept = if asked == 0 { unlent.max(asked_so_far * 5 / 4) } else { unlent };
+            let left = u64::try_from(kept.saturating_sub(used_by_all)).unwrap_or(u64::MAX);
             self.release_received(number(index), left, used, now);
         }
     }

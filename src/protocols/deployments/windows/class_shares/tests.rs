@@ -172,3 +172,18 @@ proptest! {
         assert_reserved_shares_are_covered(&terms, steps);
     }
 }
+
+#[test]
+fn class_without_earlier_demand_keeps_of_a_large_transfer_only_what_its_demand_suggests() {
+    let class = ClassNo::from_index(1);
+    let mut stakes = stakes(&[(1, 0), (1, 0)]);
+    let handed = ClassTransfer { share: 0, taken: BTreeMap::from([(class, -500)]) };
+    stakes.receive(ReplicaIndex(1), PeerReport { version: 1, at: at(10), uses: BTreeMap::new(), handed });
+
+    stakes.record_demand(class, 80, false, at(10));
+    stakes.age(&light(&[0, 0]), at(10));
+    assert_eq!(kept(&stakes, &[0, 0]), [0, 500]);
+
+    stakes.age(&light(&[0, 0]), at(11));
+    assert_eq!(kept(&stakes, &[0, 0]), [0, 100]);
+}
