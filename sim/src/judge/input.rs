@@ -117,4 +117,19 @@ impl Limit {
             Shape::InFlight => 1.0,
         }
     }
+
+    /// Returns the multiple of the amount that is released after `time`, and that can be spent in a span.
+    pub(super) fn released_after(&self, time: Time, span: &Range<Time>) -> f64 {
+        let from = if matches!(self.shape, Shape::Bucket { .. }) { span.start.min(time) } else { span.start };
+        self.released(from, span.end) - self.released(from, time)
+    }
+
+    /// Returns whether the quota that a pod held at `time` can no longer be spent in a span.
+    pub(super) fn has_expired(&self, time: Time, span: &Range<Time>) -> bool {
+        match self.shape {
+            Shape::Window { .. } => time < span.start,
+            Shape::Bucket { length, .. } => time + length < span.start,
+            Shape::InFlight => false,
+        }
+    }
 }

@@ -131,10 +131,10 @@ impl Fleet {
 
         let amount = limit.amounts(cut.lasts.start, span.end).fold(0.0, f64::max);
         let released = amount * limit.released(span.start, span.end);
-        let earlier = amount * limit.released(span.start, cut.lasts.start);
-        let has_expired = matches!(limit.shape, Shape::Window { .. }) && cut.lasts.start + self.skew < span.start;
+        let since_cut = amount * limit.released_after(cut.lasts.start, &span);
+        let has_expired = limit.has_expired(cut.lasts.start + self.skew, &span);
         let at_cut = limit.held[index] as f64 + usage.unreported;
-        let held = if has_expired { 0.0 } else { at_cut + share * (released - earlier) };
+        let held = if has_expired { 0.0 } else { at_cut + share * since_cut };
         let owned = held.max(share * released);
 
         // A share is not taken back if the usage is unknown: to a pod that starts during the cut, or because pods
