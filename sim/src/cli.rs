@@ -4,9 +4,10 @@
 //! Invariants: a sweep checks determinism before anything else. Results go to standard output, and all other text goes
 //! to standard error.
 
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::agree;
 use crate::canary::Canary;
@@ -57,6 +58,8 @@ struct Options {
     layer: String,
     /// Without it, each scenario runs its default number.
     seeds: Option<u64>,
+    /// A sweep runs that number of further seeds again and again, until it has spent this long on the scenario.
+    time: Duration,
     start_seed: u64,
     seed: u64,
     json: bool,
@@ -72,6 +75,7 @@ impl Options {
             scenario: "all".to_owned(),
             layer: "all".to_owned(),
             seeds: None,
+            time: Duration::ZERO,
             start_seed: 1,
             seed: 1,
             json: false,
@@ -94,6 +98,7 @@ impl Options {
                 "--scenario" => options.scenario.clone_from(value),
                 "--layer" => options.layer.clone_from(value),
                 "--seeds" => options.seeds = Some(number()?),
+                "--seconds" => options.time = Duration::from_secs(number()?),
                 "--start-seed" => options.start_seed = number()?,
                 "--seed" => options.seed = number()?,
                 "--report" => options.report = Some(value.into()),
@@ -119,6 +124,9 @@ impl Options {
             return Err(
                 "--resume requires a single --scenario and cannot be combined with --json or --report".to_owned()
             );
+        }
+        if !options.time.is_zero() && (options.resume.is_some() || options.report.is_some()) {
+            return Err("--seconds cannot be combined with --resume or --report".to_owned());
         }
         Ok(options)
     }
@@ -150,7 +158,7 @@ impl Options {
 fn usage(error: &str) -> ExitCode {
     eprintln!("{error}");
     eprintln!(
-        "usage: quotum-sim sweep [--scenario NAME|all] [--layer events|turmoil|all] [--seeds N] [--start-seed S] [--json] [--report DIR] [--canary NAME]"
+        "usage: quotum-sim sweep [--scenario NAME|all] [--layer events|turmoil|all] [--seeds N] [--seconds T] [--start-seed S] [--json] [--report DIR] [--canary NAME]"
     );
     eprintln!("       quotum-sim sweep --scenario NAME [--seeds N] [--start-seed S] --resume FILE");
     eprintln!("       quotum-sim replay --scenario NAME --seed S [--trace FILE] [--canary NAME]");
@@ -251,13 +259,36 @@ fn resume_sweep(options: &Options, file: &Path, violations: u64) -> Result<ExitC
 
 fn sweep_one(scenario: &Scenario, options: &Options, mut summary: Summary) -> Summary {
     let began = Instant::now();
-    let count = options.seeds_of(scenario);
-    let seed_of = |number: usize| options.start_seed + number as u64;
-    let is_twice = |number: usize| (number as u64).is_multiple_of(scenario.twice_every);
+    let batch = options.seeds_of(scenario);
+    let mut count = 0;
+    loop {
+        run_batch(scenario, options, count..count + batch, &mut summary);
+        count += batch;
+        if began.elapsed() >= options.time {
+            break;
+        }
+    }
+
+    summary.wall_seconds = began.elapsed().as_secs_f64();
+    if summary.missed_goals > 0 {
+        let missed = summary.missed_goals;
+        eprintln!("{}: {missed} of {count} seeds miss a goal, as sim/known-*.txt allows", scenario.name);
+    }
+    for shortfall in summary.shortfalls(scenario) {
+        eprintln!("REQUIREMENT NOT MET: {}: {shortfall}", scenario.name);
+        summary.violations += 1;
+    }
+    summary
+}
+
+/// Runs the seeds that lie these distances after the first one, and adds their results to the summary.
+fn run_batch(scenario: &Scenario, options: &Options, offsets: Range<u64>, summary: &mut Summary) {
+    let seed_of = |number: usize| options.start_seed + offsets.start + number as u64;
+    let is_twice = |number: usize| (offsets.start + number as u64).is_multiple_of(scenario.twice_every);
     let work = |number: usize| run_seed(scenario, seed_of(number), is_twice(number), options.canary);
     let known = KnownWaste::of(scenario.name);
 
-    in_parallel(count as usize, work, |number, result| {
+    in_parallel((offsets.end - offsets.start) as usize, work, |number, result| {
         let seed = seed_of(number);
         match result {
             Ok(mut outcome) => {
@@ -278,17 +309,6 @@ fn sweep_one(scenario: &Scenario, options: &Options, mut summary: Summary) -> Su
             }
         }
     });
-
-    summary.wall_seconds = began.elapsed().as_secs_f64();
-    if summary.missed_goals > 0 {
-        let missed = summary.missed_goals;
-        eprintln!("{}: {missed} of {count} seeds miss a goal, as sim/known-*.txt allows", scenario.name);
-    }
-    for shortfall in summary.shortfalls(scenario) {
-        eprintln!("REQUIREMENT NOT MET: {}: {shortfall}", scenario.name);
-        summary.violations += 1;
-    }
-    summary
 }
 
 /// Reports a failure. The first few are reported in full, and later ones in one line.
