@@ -180,7 +180,7 @@ fn two_sites_with_failover_use_at_most_two_limits() {
 }
 
 #[test]
-#[ignore = "takes minutes: run it with .ci/run usage-model"]
+#[ignore = "takes minutes: run it with .ci/run model"]
 fn rule_holds_in_long_runs() {
     assert_eq!(search(&[LostPods::Reclaim; 3], partitions, 4), Worst { deployment: 133, caller: 150 });
     assert_eq!(search(&[LostPods::Reclaim; 3], one_way_links, 2), Worst { deployment: 133, caller: 150 });

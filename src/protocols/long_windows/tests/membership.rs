@@ -130,7 +130,7 @@ fn rule_holds_in_short_runs() {
 }
 
 #[test]
-#[ignore = "takes minutes: run it with .ci/run usage-model"]
+#[ignore = "takes minutes: run it with .ci/run model"]
 fn rule_holds_in_long_runs() {
     search(3, &[1, 3, 5]);
     search(4, &[]);

@@ -293,7 +293,7 @@ fn rule_holds_in_short_runs() {
 }
 
 #[test]
-#[ignore = "millions of states: run it with .ci/run usage-model"]
+#[ignore = "millions of states: run it with .ci/run model"]
 fn rule_holds_in_long_runs() {
     for limit in [4, 27] {
         holds(limit, Change::None, events(3, 3));

@@ -169,7 +169,7 @@ fn each_price_can_be_reached() {
 }
 
 #[test]
-#[ignore = "over a million states: run it with .ci/run usage-model"]
+#[ignore = "over a million states: run it with .ci/run model"]
 fn rule_holds_in_long_runs() {
     for scenario in [CRASH, TRANSFER, SPREAD, APART, CUT, HANDOFF, STEPS, RESTART, AMOUNTS, TAKEOVER] {
         let budget = Budget { polls: 2, spends: scenario.budget.spends + 1, gives: 1, ..scenario.budget };
