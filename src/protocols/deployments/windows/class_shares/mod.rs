@@ -404,10 +404,11 @@ impl ClassShares {
     pub(crate) fn reserved(&self, class: ClassNo, used: &[i64]) -> u64 {
         let Some(stake) = self.classes.get(usize::from(class.0)) else { return 0 };
 
+        // The class's part of an amount, without what it has lent. Both fractions are in millionths.
         let whole = i128::from(ONE_MILLION);
-        // The class's part of this replica's share, without what it has lent. Both fractions are in millionths.
-        let left =
-            i128::from(self.share) * i128::from(stake.part) * i128::from(ONE_MILLION - stake.lent) / whole / whole;
+        let unlent_of =
+            |amount: i128| amount * i128::from(stake.part) * i128::from(ONE_MILLION - stake.lent) / whole / whole;
+        let left = unlent_of(self.share.into());
         // A guarantee is never lent. It applies to the heavy hitters' entry, which covers the whole class.
         let is_floored = class.is_heavy() && stake.guaranteed > 0;
         let left = if is_floored { left.max(stake.guaranteed_of(self.share).into()) } else { left };
@@ -415,7 +416,18 @@ impl ClassShares {
         // The heavy hitters' entry is sized for the whole class, so subtract what its other callers have taken or hold.
         let light = ClassNo::from_index(class.index());
         let before = if class.is_heavy() { self.taken(light, used) + self.reserved(light, used) as i64 } else { 0 };
-        (left - i128::from(self.taken(class, used)) - i128::from(before)).clamp(0, i128::from(u64::MAX)) as u64
+        let taken = i128::from(self.taken(class, used));
+        let kept = (left - taken - i128::from(before)).clamp(0, i128::from(u64::MAX));
+        if stake.guaranteed > 0 {
+            return kept as u64;
+        }
+
+        // Usage at peers can exceed their parts, as after a takeover. No more is kept than the class has left in the
+        // whole fleet, apart from what peers have sent for it.
+        let used_by_light = if class.is_heavy() { self.used(light, used) } else { 0 };
+        let used_in_fleet = i128::from(self.used(class, used)) + i128::from(used_by_light);
+        let left_in_fleet = (unlent_of(self.amount.into()) - used_in_fleet).max(0);
+        kept.min(left_in_fleet + (-taken).max(0)) as u64
     }
 
     /// Returns how much a class may spend of the quota that is `left` on this replica, including what is set aside for
