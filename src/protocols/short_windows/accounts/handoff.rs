@@ -35,8 +35,8 @@ impl Accounts {
         }
 
         let grid = self.key.quota.grid();
-        // Stop resending a window that has ended, because its quota can no longer be spent.
-        self.shares.handed.retain(|start, _| now < grid.window_at(*start).end());
+        // Stop resending a window that has ended on every clock, because its quota can no longer be spent.
+        self.shares.handed.retain(|start, _| now < grid.window_at(*start).end().plus(EPSILON));
 
         let due = self.shares.handed.iter().filter(|(_, handed)| now >= handed.retry_at).map(|(start, _)| *start);
         for start in due.collect::<Vec<_>>() {
@@ -49,7 +49,7 @@ impl Accounts {
         self.shares.handed.is_empty()
     }
 
-    /// Marks the callers of the current and the next window for the handoff, and stops allocating shares.
+    /// Marks the callers of all open windows for the handoff, and stops allocating shares.
     fn begin_handoff(&mut self, leaving: &Leaving, fleet: &Snapshot, now: Timestamp) {
         let current = self.window_at(now);
         // Include the next window only if this replica has a share of it or accounts in it. Otherwise that window may
@@ -57,7 +57,10 @@ impl Accounts {
         let has_next_share = leaving.assignments.iter().any(|assignment| assignment.seat.end > current.end());
         let next = (has_next_share || self.accounts.len(current.end()) > 0).then(|| current.end());
 
-        for start in [current.start()].into_iter().chain(next) {
+        // A peer with a slower clock is still in the previous window. Its takeover must know what was used here.
+        let previous = self.accounts.first().filter(|start| *start < current.start());
+
+        for start in previous.into_iter().chain([current.start()]).chain(next) {
             let seats = self.shares.seats(start, leaving);
             let callers = self.accounts.callers(start, |_| true);
             for caller in &callers {
