@@ -1,7 +1,7 @@
 //! A compact map for a few entries, stored as a sorted vector.
 //!
 //! A ledger has tens of thousands of maps with one to five entries each, and a `BTreeMap` leaf allocates space for
-//! eleven (docs/decisions/0009). Here at most 1/8 of the capacity is unused.
+//! eleven (docs/decisions/0009). This map has no unused capacity, and needs no field for it.
 
 use std::ops::{Index, RangeInclusive, RangeTo};
 
@@ -16,11 +16,11 @@ pub(crate) trait Keyed {
 
 /// A map stored as a vector of entries, sorted by key.
 #[derive(Clone, Debug)]
-pub(crate) struct VecMap<T>(Vec<T>);
+pub(crate) struct VecMap<T>(Box<[T]>);
 
 impl<T> Default for VecMap<T> {
     fn default() -> Self {
-        Self(Vec::new())
+        Self(Box::default())
     }
 }
 
@@ -41,10 +41,11 @@ impl<T: Keyed> VecMap<T> {
     /// that key.
     pub(crate) fn get_or_insert_with(&mut self, key: &T::Key, make: impl FnOnce() -> T) -> &mut T {
         let index = self.find(key).unwrap_or_else(|index| {
-            if self.0.len() == self.0.capacity() {
-                self.0.reserve_exact((self.0.len() / 8).max(1));
-            }
-            self.0.insert(index, make());
+            let entry = make();
+            let mut entries = std::mem::take(&mut self.0).into_vec();
+            entries.reserve_exact(1);
+            entries.insert(index, entry);
+            self.0 = entries.into_boxed_slice();
             index
         });
         &mut self.0[index]
@@ -57,8 +58,9 @@ impl<T: Keyed> VecMap<T> {
 
     /// Removes and returns the entry with the smallest key.
     pub(crate) fn pop_first(&mut self) -> Option<T> {
-        let first = (!self.0.is_empty()).then(|| self.0.remove(0));
-        self.0.shrink_to_fit();
+        let mut entries = std::mem::take(&mut self.0).into_vec();
+        let first = (!entries.is_empty()).then(|| entries.remove(0));
+        self.0 = entries.into_boxed_slice();
         first
     }
 
@@ -125,7 +127,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn behaves_like_btree_map_with_little_spare_capacity(
+        fn behaves_like_btree_map(
             steps in prop::collection::vec((0u16..40, prop::option::weighted(0.9, 1u64..9)), 0..200),
         ) {
             let (mut map, mut model) = (VecMap::default(), BTreeMap::new());
@@ -139,7 +141,6 @@ mod tests {
                         prop_assert_eq!(map.pop_first().map(|entry| (entry.0, entry.1)), model.pop_first());
                     }
                 }
-                prop_assert!(map.0.capacity() <= map.0.len() + map.0.len() / 8 + 1);
                 let pairs = |entries: &[Entry]| entries.iter().map(|entry| (entry.0, entry.1)).collect::<Vec<_>>();
                 prop_assert_eq!(pairs(&map.0), model.clone().into_iter().collect::<Vec<_>>());
                 prop_assert_eq!(pairs(map.range(7..=21)), model.range(7..=21).map(|(k, v)| (*k, *v)).collect::<Vec<_>>());
