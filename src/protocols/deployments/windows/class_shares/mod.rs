@@ -101,8 +101,8 @@ struct ClassState {
     /// How much the class had already used of the window on this replica when the current step began, if the window's
     /// quota is released in steps. It is subtracted to get the usage within the step.
     before: i64,
-    /// The total of quota that was received from peers for this class and released to other classes, because this class
-    /// did not use it. It is stored as a negative number.
+    /// The total of quota that was set aside for this class and released to other classes, because this class did not
+    /// need it. It is stored as a negative number.
     forgiven: i64,
     /// The class's usage on peers, and its demand there (used plus rejected).
     used_by_peers: u64,
@@ -163,6 +163,14 @@ pub(crate) struct ClassUsage {
 pub(crate) struct ClassTransfer {
     pub(crate) share: u64,
     pub(crate) taken: BTreeMap<ClassNo, i64>,
+}
+
+impl ClassState {
+    /// Returns the class's part of an amount, without what it has lent.
+    fn unlent_of(&self, amount: i128) -> i128 {
+        let whole = i128::from(ONE_MILLION);
+        amount * i128::from(self.part) * i128::from(ONE_MILLION - self.lent) / whole / whole
+    }
 }
 
 impl ClassShares {
@@ -354,31 +362,37 @@ impl ClassShares {
             }
             stake.seen = used_here;
 
-            let unlent = whole * u128::from(ONE_MILLION - stake.lent) / u128::from(ONE_MILLION);
+            let unlent = stake.unlent_of(self.amount.into()) as u128;
             // Without the class's earlier demand, as in a replica that has just joined, its demand so far stands in.
             let kept = if asked == 0 { unlent.max(asked_so_far * 5 / 4) } else { unlent };
             let left = u64::try_from(kept.saturating_sub(used_by_all)).unwrap_or(u64::MAX);
-            self.release_received(number(index), left, used, now);
+            self.release_unneeded(number(index), left, used, now);
         }
     }
 
-    /// Releases to all classes the unused quota that peers transferred for one. After a short pause of the class, it
-    /// keeps at most what is `left` of its share in the whole fleet. After 1/6 of the window it keeps none of that quota,
-    /// unless a backlog would take it: the peers no longer hold it for the class.
-    fn release_received(&mut self, class: ClassNo, left: u64, used: &[i64], now: Timestamp) {
+    /// Releases to all classes what is set aside for one beyond what is `left` of its share in the whole fleet. Quota that
+    /// peers transferred for it is released only after a short pause of the class. After 1/6 of the window it keeps none of
+    /// that quota, unless a backlog would take it: the peers no longer hold it for the class.
+    fn release_unneeded(&mut self, class: ClassNo, left: u64, used: &[i64], now: Timestamp) {
         let index = usize::from(class.0);
-        // `taken` is negative if peers sent more for the class than it has used here. A class with a guarantee keeps
-        // that quota, because guarantees are never lent.
-        let received = -self.taken(class, used);
-        if received <= 0 || self.classes[index].guaranteed > 0 {
+        // Guarantees are never lent.
+        if self.classes[index].guaranteed > 0 {
             return;
         }
 
+        // The heavy hitters' entry is sized for the whole class, so it gets only what its other callers do not hold.
+        let held_by_light = if class.is_heavy() { self.reserved(ClassNo::from_index(class.index()), used) } else { 0 };
+        let surplus = self.reserved(class, used).saturating_sub(left.saturating_sub(held_by_light)) as i64;
+
+        // `taken` is negative if peers sent more for the class than it has used here.
+        let received = -self.taken(class, used);
         let idle = now.since(self.classes[index].asked_at);
-        let released = if idle >= self.release_step.length() / 6 && !self.is_beside_backlog(class, now) {
+        let released = if received <= 0 {
+            surplus
+        } else if idle >= self.release_step.length() / 6 && !self.is_beside_backlog(class, now) {
             received
         } else if idle >= SHORT_FOR {
-            self.reserved(class, used).saturating_sub(left).min(received as u64) as i64
+            surplus.min(received)
         } else {
             0
         };
@@ -404,11 +418,7 @@ impl ClassShares {
     pub(crate) fn reserved(&self, class: ClassNo, used: &[i64]) -> u64 {
         let Some(stake) = self.classes.get(usize::from(class.0)) else { return 0 };
 
-        // The class's part of an amount, without what it has lent. Both fractions are in millionths.
-        let whole = i128::from(ONE_MILLION);
-        let unlent_of =
-            |amount: i128| amount * i128::from(stake.part) * i128::from(ONE_MILLION - stake.lent) / whole / whole;
-        let left = unlent_of(self.share.into());
+        let left = stake.unlent_of(self.share.into());
         // A guarantee is never lent. It applies to the heavy hitters' entry, which covers the whole class.
         let is_floored = class.is_heavy() && stake.guaranteed > 0;
         let left = if is_floored { left.max(stake.guaranteed_of(self.share).into()) } else { left };
@@ -416,18 +426,7 @@ impl ClassShares {
         // The heavy hitters' entry is sized for the whole class, so subtract what its other callers have taken or hold.
         let light = ClassNo::from_index(class.index());
         let before = if class.is_heavy() { self.taken(light, used) + self.reserved(light, used) as i64 } else { 0 };
-        let taken = i128::from(self.taken(class, used));
-        let kept = (left - taken - i128::from(before)).clamp(0, i128::from(u64::MAX));
-        if stake.guaranteed > 0 {
-            return kept as u64;
-        }
-
-        // Usage at peers can exceed their parts, as after a takeover. No more is kept than the class has left in the
-        // whole fleet, apart from what peers have sent for it.
-        let used_by_light = if class.is_heavy() { self.used(light, used) } else { 0 };
-        let used_in_fleet = i128::from(self.used(class, used)) + i128::from(used_by_light);
-        let left_in_fleet = (unlent_of(self.amount.into()) - used_in_fleet).max(0);
-        kept.min(left_in_fleet + (-taken).max(0)) as u64
+        (left - i128::from(self.taken(class, used)) - i128::from(before)).clamp(0, i128::from(u64::MAX)) as u64
     }
 
     /// Returns how much a class may spend of the quota that is `left` on this replica, including what is set aside for
@@ -560,7 +559,7 @@ impl ClassShares {
         }
 
         let used_in_step = used.get(usize::from(class.0)).map_or(0, |used| used - stake.before);
-        // `forgiven` is negative: received quota that was released to other classes no longer counts as received.
+        // `forgiven` is negative: quota that was released to other classes counts as taken.
         // `carried` is the unused guarantee from earlier periods, which the class may take in addition.
         used_in_step + stake.moved - stake.forgiven - stake.carried
     }

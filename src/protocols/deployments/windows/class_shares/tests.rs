@@ -194,6 +194,7 @@ fn replica_keeps_no_more_for_a_class_than_it_has_left_in_the_fleet() {
     let mut stakes = stakes(&[(3, 900), (1, 900)]);
     let uses = BTreeMap::from([(ClassNo::from_index(0), ClassUsage { used: 600, ..ClassUsage::default() })]);
     stakes.receive(ReplicaIndex(1), PeerReport { version: 1, at: at(0), uses, handed: ClassTransfer::default() });
+    stakes.age(&light(&[0, 0]), at(0));
 
     assert_eq!(kept(&stakes, &[0, 0]), [150, 250]);
     assert_eq!(stakes.open_to(ClassNo::from_index(1), 400, &light(&[0, 0]), at(0)), 250);
