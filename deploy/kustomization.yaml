@@ -44,4 +44,4 @@ generatorOptions:
 images:
   - name: quotum
     newName: quotum
-    newTag: 0.7.0
+    newTag: 0.8.0

@@ -44,7 +44,7 @@ data:
               spec:
                 minReadySeconds: 10
           container:
-            image: registry.example.com/quotum:0.7.0
+            image: registry.example.com/quotum:0.8.0
             env:
               - name: QUOTUM_CLUSTER
                 value: envoy-ratelimit
