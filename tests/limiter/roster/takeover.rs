@@ -291,6 +291,26 @@ fn pods_that_meet_again_keep_one_copy_of_a_minute() {
 }
 
 #[test]
+fn two_sites_that_meet_again_never_hold_a_third_copy() {
+    let minute = Quota::tokens(LIMIT).per_minute();
+    for quota in [minute, minute.bucket(LIMIT)] {
+        // The older site has two pods. All three meet and take over within these ticks.
+        for ticks in 0..=40 {
+            let mut pods = Pods::new(quota, 3);
+            pods.names = 2;
+            let mut pods = pods.started();
+            pods.cut_off(1);
+            pods.run(80);
+            pods.fleet.cut.clear();
+            pods.fleet.run(ticks);
+
+            let admitted = pods.fleet.drain_all(10);
+            assert!((LIMIT * 9 / 10..=2 * LIMIT).contains(&admitted), "{admitted} of {quota} after {ticks} ticks");
+        }
+    }
+}
+
+#[test]
 fn two_pods_that_meet_again_make_no_third_copy_of_a_callers_minute() {
     let mut pods = Pods::new(hour(), 2).started();
     let callers = [pods.caller(0), pods.caller(1)];

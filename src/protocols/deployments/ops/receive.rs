@@ -88,6 +88,12 @@ impl Deployments {
             // be carried over before queued requests can spend it.
             self.limits[limit].next_fetch = now;
             self.carry_over(fleet, key, now);
+
+            // Peers cannot see a reclaimed share, so their takeover may have issued these rights in its place.
+            if fleet.roster.allows_takeover() && window == self.limits.keys[key].window_at(now) {
+                self.drop_reclaimed_rights(fleet, key, credit, now);
+            }
+
             self.serve(fleet, limit, now);
             self.report_large_surplus(fleet, key, window, now);
         }
