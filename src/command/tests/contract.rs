@@ -172,7 +172,7 @@ fn released_status_keys_exist() {
     // Fill every list and optional section, so that serializing the status emits all possible keys.
     let status = json!({
         "blocked": [{}], "silent": [{}], "peers": [{}], "discovery_fallback": {}, "gossip": {}, "decision_ns": {}, "pod": {},
-        "rejecting_upstreams": [{}], "hints": [{}], "taken_over": [{}],
+        "rejecting_upstreams": [{}], "hints": [{}], "taken_over": [{}], "takes_over": true, "dry_run": true,
         "upstreams": [{}], "callers": [{"busiest": [{}]}], "issuers": [{}], "usage_log": {}, "traffic": [{}],
         "caller_kinds": [""], "caller_slots": [{"observed": true, "unreachable": 1}], "would_refuse": [{"callers": [{}]}],
         "budgets": [{"deployments": [""], "limits": [{"unreachable": 1, "observed": true}]}], "counted_since_unix_ms": 1,
