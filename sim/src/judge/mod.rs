@@ -147,6 +147,20 @@ impl Fleet {
         owned.min(left).min(usage.served).max(0.0)
     }
 
+    /// Applies `doubled` to the cuts in their order. A bucket does not repay what an earlier cut has doubled.
+    fn doubled_by_each_cut(&self, limit: &Limit, span: &Range<Time>, allowed: f64, around: &[AroundCut]) -> Vec<f64> {
+        let mut doubled = Vec::new();
+        for (index, mut usage) in around.iter().copied().enumerate() {
+            if matches!(limit.shape, Shape::Bucket { .. }) {
+                let has_ended = |earlier: &usize| self.cuts[*earlier].lasts.end <= self.cuts[index].lasts.start;
+                let unpaid: f64 = (0..index).filter(has_ended).map(|earlier| doubled[earlier]).sum();
+                usage.before = (usage.before - unpaid).max(0.0);
+            }
+            doubled.push(self.doubled(limit, index, span.clone(), allowed, usage));
+        }
+        doubled
+    }
+
     /// Rule 1: in each window, and in each interval of a bucket, `used <= allowed + forgotten + doubled`.
     pub(crate) fn check_usage(&self, limit: &Limit) -> Result<(), Violation> {
         let may_exceed = self.whole_limit_from.is_some();
@@ -194,9 +208,12 @@ impl Fleet {
                 let amount =
                     limit.amounts(if is_bucket { start } else { last.decided }, last.decided).fold(0.0, f64::max);
                 let allowed = amount * limit.released(span.start, span.end);
-                let doubled = |cut| self.doubled(limit, cut, span.clone(), allowed, around[cut]);
-                if used > allowed && used > allowed + (0..cuts.len()).map(doubled).sum::<f64>() + 0.5 {
-                    let doubled = Vec::from_iter((0..cuts.len()).map(doubled));
+                if used <= allowed {
+                    continue;
+                }
+
+                let doubled = self.doubled_by_each_cut(limit, &span, allowed, &around);
+                if used > allowed + doubled.iter().sum::<f64>() + 0.5 {
                     let seconds = last.decided.saturating_sub(start) / 1_000_000;
                     let text = format!("{used} used in {seconds} s, {allowed:.0} allowed, {doubled:.0?} doubled");
                     return Err(Violation { at: last.decided, rule: "usage stays within its bound", text });
