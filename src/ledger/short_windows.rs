@@ -90,6 +90,9 @@ impl Ledger {
             self.mailbox.handoff_targets(),
         );
 
+        // A peer that is leaving still has its callers' usage, but cannot be asked for it until its release is known.
+        fleet.delay_takeover_for(|id| self.mailbox.is_supported_by(id).is_none() && self.fleet.is_reachable(id, now));
+
         fleet.round_trip = self.fleet.slowest_link(now);
         fleet.inherit(Arc::clone(self.mailbox.seats()), self.mailbox.leaving().cloned());
         fleet
