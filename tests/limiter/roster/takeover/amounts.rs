@@ -129,6 +129,27 @@ fn later_steps_of_a_lowered_day_are_not_released_twice() {
 }
 
 #[test]
+fn step_that_was_partly_used_under_a_larger_amount_releases_only_the_rest() {
+    let (small, large) = small_and_large().nth(1).unwrap();
+    let step = Pods::new(small, 1).started().fleet.now_ms.next_multiple_of(600_000);
+    let mut unused = Pods::new(small, 1).started();
+    unused.fleet.run_until(step + 500);
+    let released = unused.drain();
+
+    for size in [1, 3] {
+        let mut pods = Pods::new(large, size).with_state("part-of-a-step");
+        pods.has_seeds = true;
+        let mut pods = pods.started();
+        pods.take(released - 20);
+        pods.edit(small, Method::Restart);
+
+        pods.fleet.run_until(step + 500);
+        let left = pods.fleet.drain_all(1) + pods.drain();
+        assert_eq!(left, 20, "{size} pods");
+    }
+}
+
+#[test]
 fn reverted_raise_is_taken_back() {
     for (small, large) in small_and_large() {
         let pairs = METHODS.into_iter().flat_map(|raise| METHODS.map(|revert| (raise, revert)));
