@@ -28,6 +28,7 @@ pub struct FailingUpstream {
     pub last_unix_ms: u64,
 }
 
+#[cfg(feature = "commands")]
 impl FailingUpstream {
     /// Describes an upstream that has rejected its most recent requests as invalid.
     pub(crate) fn describe_rejections(&self) -> String {
