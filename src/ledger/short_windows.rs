@@ -90,8 +90,12 @@ impl Ledger {
             self.mailbox.handoff_targets(),
         );
 
-        // A peer that is leaving still has its callers' usage, but cannot be asked for it until its release is known.
-        fleet.delay_takeover_for(|id| self.mailbox.is_supported_by(id).is_none() && self.fleet.is_reachable(id, now));
+        // Nobody reports the usage of a leaving peer whose release is unknown, or whose handoff is still in transit.
+        let is_in_transit = now < self.mailbox.last_handoff().plus(HANDOFF_TIME);
+        fleet.delay_takeover_for(|id| {
+            let is_handing_off = is_in_transit && self.mailbox.handoff_targets().contains_key(&id);
+            (is_handing_off || self.mailbox.is_supported_by(id).is_none()) && self.fleet.is_reachable(id, now)
+        });
 
         fleet.round_trip = self.fleet.slowest_link(now);
         fleet.inherit(Arc::clone(self.mailbox.seats()), self.mailbox.leaving().cloned());
@@ -170,7 +174,7 @@ impl Ledger {
         // This replica's own handoff never changes once it is decided, so it could not pass on a later assignment.
         if self.mailbox.leaving().is_none() && self.mailbox.receive_seat(from, Arc::clone(&seat)) {
             self.mailbox.postpone_handoff(self.fleet.time.now.plus(HANDOFF_TIME));
-            self.mailbox.set_handoff_target(seat.replica, me);
+            self.mailbox.set_handoff_target(seat.replica, me, self.fleet.time.now);
             self.fleet.send(Target::Everyone, Message::Heir(vec![seat.replica]));
         }
     }
@@ -186,7 +190,7 @@ impl Ledger {
         // A sender that is gone passes these shares on in turn, so its list must not replace that of its own target.
         if !self.fleet.roster.is_gone(from) {
             for id in departed.iter().filter(|id| **id != from && self.fleet.roster.knows(**id)) {
-                self.mailbox.set_handoff_target(*id, from);
+                self.mailbox.set_handoff_target(*id, from, self.fleet.time.now);
             }
         }
     }

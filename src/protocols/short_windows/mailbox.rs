@@ -46,6 +46,8 @@ pub(crate) struct CallerMailbox {
     seats: Arc<Seats>,
     /// For each departed replica, the replica that reported taking over its per-caller quota.
     handoff_targets: BTreeMap<ReplicaId, ReplicaId>,
+    /// When this replica last learned of a new handoff.
+    last_handoff: Timestamp,
     /// The peers that have reported which departed replicas they took over.
     reported_takeovers: BTreeSet<ReplicaId>,
     /// The peer that takes over this replica's shares of per-caller limits, and the data handed to that peer. `None`
@@ -138,8 +140,14 @@ impl CallerMailbox {
     }
 
     /// Records that `target` took over the per-caller quota of the departed replica `of`.
-    pub(crate) fn set_handoff_target(&mut self, of: ReplicaId, target: ReplicaId) {
-        self.handoff_targets.insert(of, target);
+    pub(crate) fn set_handoff_target(&mut self, of: ReplicaId, target: ReplicaId, now: Timestamp) {
+        if self.handoff_targets.insert(of, target) != Some(target) {
+            self.last_handoff = now;
+        }
+    }
+
+    pub(crate) const fn last_handoff(&self) -> Timestamp {
+        self.last_handoff
     }
 
     /// Returns, for each departed replica, the replica that took over its per-caller quota.
