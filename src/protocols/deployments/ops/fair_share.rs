@@ -315,9 +315,12 @@ impl Deployments {
         let classes = &self.limits[self.limits.keys[key].limit].classes;
         let known = shares.classes.iter().filter_map(|share| Some((classes.number_of(share.class)?, *share)));
         let known: Vec<(ClassNo, ClassShare)> = known.collect();
-        let Some(class_shares) = self.limits.keys[key].class_shares_mut(window.number()) else { return };
+        let state = &mut self.limits.keys[key];
+        let Some(own_amount) = state.open.get(&window.number()).map(|it| it.key.quota.amount()) else { return };
+        let Some(class_shares) = state.class_shares_mut(window.number()) else { return };
 
         let mut report = PeerReport { version: shares.version, at: now, ..PeerReport::default() };
+        report.set_amounts(own_amount, shares.key.quota.amount());
         for (class, share) in known {
             let (asked, has_queue) = compat::decode_demand(share.asked);
             // Clamp the peer's values to the largest possible quota, so that sums over all peers cannot overflow.

@@ -138,6 +138,21 @@ pub(crate) struct PeerReport {
     /// The running totals of what the peer's quota transfers to this replica in this window mean for each class of
     /// callers.
     pub(crate) handed: ClassTransfer,
+    /// The part of the peer's amount that exceeds this replica's, in millionths.
+    pub(crate) excess: u64,
+}
+
+impl PeerReport {
+    pub(crate) fn set_amounts(&mut self, own: u64, peers: u64) {
+        let excess = u128::from(peers.saturating_sub(own)) * u128::from(ONE_MILLION) / u128::from(peers.max(1));
+        self.excess = excess as u64;
+    }
+
+    /// Converts a share of the peer's amount to one of this replica's. The rest of a larger amount will be taken back,
+    /// so it must not be set aside for classes.
+    fn without_excess(&self, share: i64) -> i64 {
+        (i128::from(share) * i128::from(ONE_MILLION - self.excess) / i128::from(ONE_MILLION)) as i64
+    }
 }
 
 /// One caller class's usage and demand on one replica, as reported to peers.
@@ -275,7 +290,7 @@ impl ClassShares {
 
         // Update the totals over all peers by the difference from this peer's previous report. Admission under the lock
         // (the slow path) reads these totals, and should not have to add up hundreds of reports.
-        self.share += handed.share as i64 - before.handed.share as i64;
+        self.share += known.without_excess(handed.share as i64 - before.handed.share as i64);
         for (index, stake) in self.classes.iter_mut().enumerate() {
             let class = number(index);
             let taken = |handed: &ClassTransfer| handed.taken.get(&class).copied().unwrap_or(0);

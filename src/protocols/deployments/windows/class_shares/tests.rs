@@ -115,6 +115,18 @@ fn leaving_replica_hands_off_its_class_shares() {
     assert_eq!(kept(&heir, &[0, 0]), [800, 1_000]);
 }
 
+#[test]
+fn share_of_a_larger_amount_counts_in_proportion() {
+    let mut heir = stakes(&[(1, 900), (1, 900)]);
+    let before = heir.share;
+    let handed = ClassTransfer { share: 5_000, ..ClassTransfer::default() };
+    let mut report = PeerReport { version: 1, at: at(0), handed, ..PeerReport::default() };
+    report.set_amounts(LIMIT, 10 * LIMIT);
+
+    heir.receive(ReplicaIndex(2), report);
+    assert_eq!(heir.share - before, 500);
+}
+
 /// Steps 0 to 4 use quota, give it away, refund it, receive it and advance the clock.
 fn assert_reserved_shares_are_covered(terms: &[(u32, u64)], steps: Vec<(u8, usize, u64, u64)>) {
     let mut stakes = stakes(terms);
@@ -178,7 +190,7 @@ fn class_without_earlier_demand_keeps_of_a_large_transfer_only_what_its_demand_s
     let class = ClassNo::from_index(1);
     let mut stakes = stakes(&[(1, 0), (1, 0)]);
     let handed = ClassTransfer { share: 0, taken: BTreeMap::from([(class, -500)]) };
-    stakes.receive(ReplicaIndex(1), PeerReport { version: 1, at: at(10), uses: BTreeMap::new(), handed });
+    stakes.receive(ReplicaIndex(1), PeerReport { version: 1, at: at(10), handed, ..PeerReport::default() });
 
     stakes.record_demand(class, 80, false, at(10));
     stakes.age(&light(&[0, 0]), at(10));
@@ -193,7 +205,7 @@ fn replica_keeps_no_more_for_a_class_than_it_has_left_in_the_fleet() {
     // This replica has the whole limit as its share, as after a takeover.
     let mut stakes = stakes(&[(3, 900), (1, 900)]);
     let uses = BTreeMap::from([(ClassNo::from_index(0), ClassUsage { used: 600, ..ClassUsage::default() })]);
-    stakes.receive(ReplicaIndex(1), PeerReport { version: 1, at: at(0), uses, handed: ClassTransfer::default() });
+    stakes.receive(ReplicaIndex(1), PeerReport { version: 1, at: at(0), uses, ..PeerReport::default() });
     stakes.age(&light(&[0, 0]), at(0));
 
     assert_eq!(kept(&stakes, &[0, 0]), [150, 250]);
