@@ -57,6 +57,8 @@ pub(crate) struct Limit {
     pub(crate) report_time: Time,
     /// For each cut, the quota that the status of the cut-off pods showed when it began.
     pub(crate) held: Vec<u64>,
+    /// The same for the next window, which opens shortly before it begins.
+    pub(crate) held_ahead: Vec<u64>,
     pub(crate) requests: Vec<Request>,
 }
 

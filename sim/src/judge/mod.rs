@@ -1,7 +1,7 @@
 //! The two rules of docs/guarantees.md: how much the upstream may count, and when a request that fits must be served.
 //!
-//! Invariant: the inputs are the config, the operator's actions, the faults and the clients' results. The only input
-//! from the product is `Limit::held`. A commit that loosens a rule must change that page too.
+//! Invariant: the inputs are the config, the operator's actions, the faults and the clients' results. The only inputs
+//! from the product are `Limit::held` and `held_ahead`. A commit that loosens a rule must change that page too.
 
 mod input;
 
@@ -135,7 +135,10 @@ impl Fleet {
         let has_expired = limit.has_expired(cut.lasts.start + self.skew, &span);
         let at_cut = limit.held[index] as f64 + usage.unreported;
         let held = if has_expired { 0.0 } else { at_cut + share * since_cut };
-        let owned = held.max(share * released);
+        let is_next = matches!(limit.shape, Shape::Window { length, .. }
+            if (cut.lasts.start - self.skew..cut.lasts.start + length).contains(&span.start));
+        let held_ahead = if is_next { limit.held_ahead[index] as f64 } else { 0.0 };
+        let owned = held.max(held_ahead).max(share * released);
 
         // A share is not taken back if the usage is unknown: to a pod that starts during the cut, or because pods
         // without the preset have run in the window.

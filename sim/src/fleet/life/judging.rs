@@ -41,13 +41,16 @@ impl World {
 
     pub(super) fn record_cut(&mut self, slot: usize, until: Micros) {
         let mut held = BTreeMap::new();
+        let mut held_ahead = BTreeMap::new();
         if let Some(replica) = self.at_slot(slot) {
             self.set_clock(replica);
             let limits = Limit::of_deployments(&self.plan);
             let load = self.life_load(replica);
             held.extend(load.iter().flat_map(|load| limits.iter().map(|limit| (*limit, load.spendable(*limit)))));
+            held_ahead
+                .extend(load.iter().flat_map(|load| limits.iter().map(|limit| (*limit, load.held_ahead(*limit)))));
         }
-        self.life.record.cuts.push(Cut { slot, lasts: self.at..until, held });
+        self.life.record.cuts.push(Cut { slot, lasts: self.at..until, held, held_ahead });
     }
 
     /// Returns whether a limit that a reload has added may still be waiting for the windows that it replaces.
@@ -163,6 +166,13 @@ impl World {
             amounts: self.amounts(fleet, limit),
             report_time: if stores_at_once { 0 } else { report_ticks * self.gossip_interval() },
             held: self.life.record.cuts.iter().map(|cut| cut.held.get(&limit).copied().unwrap_or(0)).collect(),
+            held_ahead: self
+                .life
+                .record
+                .cuts
+                .iter()
+                .map(|cut| cut.held_ahead.get(&limit).copied().unwrap_or(0))
+                .collect(),
             requests,
         }
     }

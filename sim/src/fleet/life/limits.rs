@@ -231,6 +231,14 @@ impl LifeLoad {
         handle.and_then(|it| it.standings().iter().map(|it| it.spendable).min()).unwrap_or(0)
     }
 
+    /// Returns what this pod holds of a deployment's window that is about to begin.
+    pub(super) fn held_ahead(&self, limit: Limit) -> u64 {
+        self.limiter.with_ledger(|ledger, now| {
+            let windows = ledger.open_windows(limit.deployment(), Unit::Tokens).into_iter();
+            windows.filter(|(start, ..)| *start > now).map(|(.., rights)| rights).min().unwrap_or(0)
+        })
+    }
+
     pub(in crate::fleet) fn new(limiter: &Limiter, plan: &Plan, is_edited: bool) -> Self {
         let budget = Budget::of(Usd::from_micros(Limit::Budget.amount(plan)));
         let budget = budget.per(Duration::from_micros(Limit::Budget.window(plan)));

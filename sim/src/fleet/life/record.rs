@@ -30,6 +30,7 @@ pub(super) struct Cut {
     pub(super) slot: usize,
     pub(super) lasts: Range<Micros>,
     pub(super) held: BTreeMap<Limit, u64>,
+    pub(super) held_ahead: BTreeMap<Limit, u64>,
 }
 
 impl Record {

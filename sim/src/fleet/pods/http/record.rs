@@ -155,6 +155,7 @@ fn judged_limit(plan: &Plan, held: Vec<u64>, requests: Vec<Request>) -> Limit {
         replacing: 0..0,
         amounts: vec![(0..Micros::MAX, amount)],
         report_time: 3 * plan.interval.as_micros() as Micros,
+        held_ahead: vec![0; held.len()],
         held,
         requests,
     }
