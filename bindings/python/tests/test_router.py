@@ -217,7 +217,7 @@ def test_added_and_deleted_models_are_noticed_without_a_request(program):
     poll(True)
     send(router, "completion")
     # LiteLLM reports a synchronous call's result from another thread.
-    until(lambda: program.callback.pod.metrics().count("quotum_tokens_total{"), 10.0, "the settlement")
+    until(lambda: program.callback.pod.metrics().count("quotum_upstream_responses_total{"), 10.0, "the settlement")
     router.delete_deployment("chat")
     poll(True)
     assert program.used() == {"chat": 1}, "a model that is being replaced keeps its usage"
