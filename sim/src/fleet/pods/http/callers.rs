@@ -43,6 +43,10 @@ pub(super) enum ClientOutcome {
     HungUp,
 }
 
+/// A pod closes a connection that has sent nothing for 10 s, and a request that is on its way then is lost. Like the
+/// providers' SDKs, the client stops using a connection before that.
+const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(9);
+
 /// Outcomes that the simulator has not collected yet, with their request numbers.
 pub(super) type Outcomes = Rc<RefCell<Vec<(u64, ClientOutcome)>>>;
 
@@ -51,7 +55,7 @@ pub(super) async fn run(mut requests: mpsc::UnboundedReceiver<ClientRequest>, ou
     let dial = Connector { timeout: Duration::from_secs(1), delay: Duration::ZERO, canary: None };
     let client = |idle: usize| {
         let mut builder = Client::builder(TokioExecutor::new());
-        builder.pool_timer(TokioTimer::new()).pool_max_idle_per_host(idle);
+        builder.pool_timer(TokioTimer::new()).pool_max_idle_per_host(idle).pool_idle_timeout(POOL_IDLE_TIMEOUT);
         // The client never retries, so a request that arrives twice was retried by the pod.
         builder.retry_canceled_requests(false).build::<_, Full<Bytes>>(dial)
     };
