@@ -7,6 +7,7 @@ import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from fleets import EDGE_SECONDS
 from shell import sleep_until, wait_for
 from traffic import REQUESTS, Traffic
 
@@ -66,9 +67,17 @@ class Judge:
         return second
 
     def wait_for_full_window(self) -> None:
-        """Keeps the partial windows of a cold start out of the steps that have a floor."""
+        """Keeps the partial windows of a cold start out of the steps that have a floor.
+
+        A request in a window's edge is also charged to the next window, which is then partial too.
+        """
+
+        def is_full() -> bool:
+            early = [arrival for arrival in list(self.traffic.arrivals) if arrival % self.window < self.window - EDGE_SECONDS]
+            return any(100 * count / REQUESTS >= 95 for count in collections.Counter(map(self._window_at, early)).values())
+
         if self.utilisation:
-            wait_for("a window that reaches 95%", lambda: self._peak() >= 95, 180 + 3 * self.window)
+            wait_for("a window that reaches 95%", is_full, 180 + 3 * self.window)
 
     def wait_for_windows(self, after: float, count: int) -> None:
         """Waits until the last of `count` windows that start after this instant has begun."""
