@@ -213,7 +213,12 @@ impl Accounts {
     fn send_usage(&mut self, name: AccountKey, index: usize, kind: Kind, fleet: &Snapshot) {
         let Some(account) = self.accounts.get(name) else { return };
         let to = account.others[index].id;
-        let own = account.usage_to_report(name.start, fleet);
+        let mut own = account.usage_to_report(name.start, fleet);
+        // Rights on their way to a third replica are in no other report, and a takeover would issue them again.
+        if fleet.allows_takeover && kind != Kind::Summary {
+            own.left = own.left.saturating_add(account.in_transit(index, fleet.round_trip, self.now));
+        }
+
         let key = Key { quota: self.key.quota.with_amount(account.limit), ..self.key };
         // A report includes the usage inherited from replicas that handed the caller to this one, as they have left.
         let usage = match kind {

@@ -8,6 +8,7 @@ mod prefetch;
 mod raises;
 mod schedules;
 mod spread;
+mod takeover;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

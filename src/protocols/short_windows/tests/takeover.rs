@@ -1,0 +1,88 @@
+//! Takeovers while the replicas disagree about a caller's primary, so that rights move without its knowledge.
+
+use super::*;
+
+const CALLER: u128 = 7;
+
+/// A fleet with takeovers, in which `requester` takes `relay` for the primary.
+struct Chain {
+    world: World,
+    primary: usize,
+    relay: usize,
+    requester: usize,
+}
+
+impl Chain {
+    /// The primary and the relay each start with half of the limit of 100.
+    fn new() -> Self {
+        let mut world = World::new(3, 100);
+        let order = world.order(CALLER);
+        let next_window = Timestamp::from_unix_ms(BEGIN + WINDOW);
+        // A takeover needs a change in the window. This replica has started and left without a share.
+        let departed = (ReplicaId::from_bits(u128::MAX / 2), Timestamp::ZERO, Timestamp::ZERO, false);
+
+        for me in 0..3 {
+            let is_requester = me == order[2];
+            let others = (0..3).filter(|other| *other != me).map(|other| {
+                let counts = if is_requester && other == order[0] { next_window } else { Timestamp::ZERO };
+                (world.replicas[other].id, counts, NEVER, true)
+            });
+            let first = if is_requester { next_window } else { Timestamp::ZERO };
+            let view = Snapshot::for_test((world.replicas[me].id, first, NEVER), others.chain([departed]));
+            world.views.insert(me, view.with_takeover());
+            world.replicas[me].accounts.report_usage();
+        }
+        Self { world, primary: order[0], relay: order[1], requester: order[2] }
+    }
+
+    /// Returns whether a request is admitted, when every message arrives at once.
+    fn admits(&mut self, replica: usize, amount: u64) -> bool {
+        let held = self.world.held.len();
+        self.world.request(replica, CALLER, amount, WAIT);
+        self.world.deliver_all();
+        self.world.held.len() > held
+    }
+}
+
+#[test]
+fn rights_in_transit_between_two_peers_are_not_taken_over() {
+    let mut chain = Chain::new();
+    chain.world.request(chain.requester, CALLER, 50, WAIT);
+    while chain.world.messages.iter().any(|(from, ..)| *from == chain.requester) {
+        chain.world.deliver(0);
+    }
+    let in_transit = std::mem::take(&mut chain.world.messages);
+    assert!(in_transit.iter().any(|(from, _, update)| *from == chain.relay && update.given == 50));
+
+    assert!(!chain.admits(chain.primary, 100));
+
+    chain.world.messages = in_transit;
+    chain.world.deliver_all();
+    assert_eq!(chain.world.decided.pop(), Some(Ok(())));
+}
+
+#[test]
+fn rights_that_a_peer_has_passed_on_are_not_taken_over() {
+    let mut chain = Chain::new();
+    assert!(chain.admits(chain.requester, 10));
+    chain.world.wait(200);
+    // The requester's rights seem to be missing, until it returns 40 of them.
+    assert!(chain.admits(chain.primary, 60));
+    assert!(chain.admits(chain.requester, 30));
+    chain.world.wait(200);
+
+    assert!(!chain.admits(chain.primary, 10));
+}
+
+#[test]
+fn lost_rights_are_taken_over_after_a_transfer_between_two_peers() {
+    let mut chain = Chain::new();
+    assert!(chain.admits(chain.requester, 50));
+    chain.world.request(chain.primary, CALLER, 1, WAIT);
+    // The primary loses its other 49, as if a replica had ended with them.
+    chain.world.replicas[chain.primary].accounts.forfeit();
+
+    let is_admitted_at_once = chain.admits(chain.primary, 49);
+    chain.world.wait(200);
+    assert!(is_admitted_at_once || chain.admits(chain.primary, 49));
+}
