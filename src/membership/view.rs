@@ -34,6 +34,12 @@ impl Fleet {
         peers.collect()
     }
 
+    /// Returns the reachable members whose release is not known yet. They cannot be sent the messages of those protocols.
+    pub(crate) fn peers_of_unknown_release(&self, now: Timestamp) -> impl Iterator<Item = ReplicaId> {
+        let peers = self.roster.peers().map(|(id, _)| id);
+        peers.filter(move |id| self.support.of(*id).is_none() && self.is_reachable(*id, now))
+    }
+
     /// Returns a nonzero hash of the members, unless this replica may not be one, or another may be spending quota.
     pub(crate) fn settled_members(&self, now: Timestamp) -> Option<u64> {
         let roster = &self.roster;
