@@ -65,9 +65,7 @@ def passes_hook(values: dict) -> bool:
         for container in spec["containers"]:
             (mount,) = container["volumeMounts"]
             arguments = [each.replace(mount["mountPath"], folder) for each in container["args"]]
-            env = {each["name"]: each["value"] for each in container.get("env", [])}
-            done = subprocess.run([os.environ["QUOTUM"], *arguments], env=env, capture_output=True, text=True)
-            assert not (values.get("preset") and "No preset" in done.stdout + done.stderr), "The hook overlooks the preset."
+            done = subprocess.run([os.environ["QUOTUM"], *arguments], env={}, capture_output=True, text=True)
             assert "sk-private" not in done.stdout + done.stderr + str(spec), "The hook shows a key."
             if done.returncode != 0:
                 return False

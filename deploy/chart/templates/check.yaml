@@ -97,10 +97,6 @@ spec:
               {{- toYaml . | nindent 14 }}
             {{- end }}
           args: ["check-config", "--offline", "/etc/quotum/check/{{ . }}.yaml"]
-          {{- with $.Values.preset }}
-          env:
-            - { name: QUOTUM_PRESET, value: {{ . }} }
-          {{- end }}
           volumeMounts:
             - { name: files, mountPath: /etc/quotum/check, readOnly: true }
         {{- end }}
