@@ -23,7 +23,7 @@ pub(crate) enum Cause {
 
 impl Cause {
     /// Returns the value of the metric's label.
-    #[cfg(feature = "pod")]
+    #[cfg(feature = "telemetry")]
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::LostPod => "lost_pod",
