@@ -1,4 +1,4 @@
-//! Takeovers while the replicas disagree about a caller's primary, so that rights move without its knowledge.
+//! Takeovers of a caller's rights while some of them are in transit.
 
 use super::*;
 
@@ -85,4 +85,40 @@ fn lost_rights_are_taken_over_after_a_transfer_between_two_peers() {
     let is_admitted_at_once = chain.admits(chain.primary, 49);
     chain.world.wait(200);
     assert!(is_admitted_at_once || chain.admits(chain.primary, 49));
+}
+
+#[test]
+fn transfer_that_a_cut_has_delayed_is_not_added_to_its_replacement() {
+    let mut world = World::new(2, 100);
+    let order = world.order(CALLER);
+    let admits = |world: &mut World, replica, amount| {
+        let held = world.held.len();
+        world.request(replica, CALLER, amount, WAIT);
+        world.deliver_all();
+        world.held.len() > held
+    };
+    for replica in &mut world.replicas {
+        replica.accounts.report_usage();
+    }
+
+    // The primary gives away its half, and the cut begins before that arrives.
+    world.request(order[1], CALLER, 100, WAIT);
+    while world.messages.iter().any(|(from, ..)| *from == order[1]) {
+        world.deliver(0);
+    }
+    assert!(world.messages.iter().any(|(from, _, update)| *from == order[0] && update.given == 50));
+    world.partitions.push((0, 1));
+    world.deliver_all();
+    for me in 0..2 {
+        let view = world.fleet(me).with_takeover().skipping_unreachable_peers();
+        world.views.insert(me, view);
+    }
+
+    // The other replica replaces that half, and spends the whole limit.
+    world.wait(10_000);
+    assert!(world.decided.contains(&Ok(())) || admits(&mut world, order[1], 100));
+
+    world.partitions.clear();
+    world.views.clear();
+    assert!(!admits(&mut world, order[1], 1));
 }
