@@ -80,7 +80,8 @@ impl World {
         let steps = self.plan.faults.iter().any(|scheduled| matches!(scheduled.fault, Fault::ClockStep { .. }));
 
         // Even without a `wait`, a large request waits for a transfer: four round trips of a slow link, up to 2 s.
-        let has_slow_link = self.plan.faults.iter().any(|scheduled| matches!(scheduled.fault, Fault::Reorder(_)));
+        let has_slow_link =
+            self.plan.faults.iter().any(|scheduled| matches!(scheduled.fault, Fault::Delay(_) | Fault::Reorder(_)));
         let wait =
             if self.plan.wait.is_zero() && has_slow_link { 2 * SECOND } else { self.plan.wait.as_micros() as Micros };
         let patience = wait + if steps { 6 * SECOND } else { SECOND };
