@@ -40,6 +40,8 @@ class ParallelLimits:
         # The limit under each `limit_id`, which also applies to the deployments that do not repeat it.
         self._shared: dict[str, int] = {}
         self._has_advised = False
+        # LiteLLM's counters whose limit is turned off.
+        self._lifted: set[Any] = set()
 
     def refresh(self) -> None:
         """Reads the router's default again, if it applies to the fleet."""
@@ -54,6 +56,10 @@ class ParallelLimits:
         """Takes in all deployments, and logs once if a value of LiteLLM's is not shared between pods."""
         self._read_default()
         self.load_file(deployments, self._default)
+
+        # A changed deployment may need LiteLLM's own limit again. Otherwise its next request turns that off.
+        while self._lifted:
+            vars(self._lifted.pop()).pop("acquire", None)
 
     def load_file(self, deployments: Iterable[Mapping[str, Any]], default: Any) -> None:
         """Like `load`, with the router's default as it is written."""
@@ -99,6 +105,14 @@ class ParallelLimits:
         written = ((deployment.get("litellm_params") or {}).get(_FIELD), self._default)
         if isinstance(own, int) and (own >= limit or (self._is_fleet and own in written)):
             counter.max_parallel_requests = sys.maxsize
+            counter.acquire = functools.partial(_acquire_without_limit, counter)
+            self._lifted.add(counter)
+
+
+def _acquire_without_limit(counter: Any) -> None:
+    """Counts a request. From 1.116 on, LiteLLM writes the configured limit back into its counter just before this."""
+    counter.max_parallel_requests = sys.maxsize
+    type(counter).acquire(counter)
 
 
 def _terms(deployment: Mapping[str, Any]) -> Mapping[str, Any]:
