@@ -34,7 +34,7 @@ impl Fleet {
         peers.collect()
     }
 
-    /// Returns the reachable members whose release is not known yet. They cannot be sent the messages of those protocols.
+    /// Returns the reachable members whose release is not known yet. They can be sent only the oldest wire version.
     pub(crate) fn peers_of_unknown_release(&self, now: Timestamp) -> impl Iterator<Item = ReplicaId> {
         let peers = self.roster.peers().map(|(id, _)| id);
         peers.filter(move |id| self.support.of(*id).is_none() && self.is_reachable(*id, now))

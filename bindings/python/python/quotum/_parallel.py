@@ -57,7 +57,7 @@ class ParallelLimits:
         self._read_default()
         self.load_file(deployments, self._default)
 
-        # A changed deployment may need LiteLLM's own limit again. Otherwise its next request turns that off.
+        # Restore LiteLLM's own limits, which a changed deployment may need. The next request lifts those that it does not need.
         while self._lifted:
             vars(self._lifted.pop()).pop("acquire", None)
 
