@@ -207,6 +207,14 @@ impl Peers {
         taken
     }
 
+    /// Returns the shares of the silent peers that this replica has skipped. A live peer may still leave those to them.
+    pub(super) fn skipped_shares(&self, limit: u32) -> u64 {
+        let is_skipped = |peer: &&Peer| peer.state.is_silent() && !peer.has_share && !peer.is_retired;
+        let skipped = self.all.values().filter(is_skipped).count() as u64;
+        let all = self.members().count() as u64 + skipped;
+        skipped * (u64::from(limit) / all.max(1))
+    }
+
     /// Returns how many slots this replica may hold.
     pub(super) fn max_held(&self, limit: u32) -> u32 {
         if !self.has_silent() || self.leads() {

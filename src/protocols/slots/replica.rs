@@ -447,8 +447,10 @@ impl Semaphores {
     /// Releases all spares if a ticket needs them, and otherwise those that the replica should not keep.
     fn release_spares(&mut self, key: Key, taken: Taken) {
         let Some(semaphore) = self.semaphores.get_mut(&key) else { return };
+        // A peer's request must fit in that peer's view too, in which a skipped pod may still have its share.
+        let disputed = if semaphore.has_requests_of_peers() { self.peers.skipped_shares(semaphore.limit) } else { 0 };
         // A replica that is starting or leaving keeps no spares either.
-        let is_short = semaphore.free(taken.held).is_none() || !self.is_ready || self.is_leaving;
+        let is_short = semaphore.free(taken.held + disputed).is_none() || !self.is_ready || self.is_leaving;
         let running = semaphore.own.running;
 
         if semaphore.own.held > running {

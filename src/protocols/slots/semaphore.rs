@@ -76,6 +76,11 @@ impl Semaphore {
         self.spare_tickets > self.spare_ticket.is_some() as usize
     }
 
+    /// Returns whether a peer has a request in the queue.
+    pub(super) fn has_requests_of_peers(&self) -> bool {
+        self.queued_requests() > self.waiting as usize
+    }
+
     /// Returns whether a peer has a ticket.
     pub(super) fn is_awaited(&self) -> bool {
         // The right side counts this replica's own tickets.

@@ -29,13 +29,16 @@ struct Fleet {
     links: BTreeMap<(usize, usize), VecDeque<Message>>,
     /// Pairs that cannot reach each other, lower index first.
     cut: Vec<(usize, usize)>,
+    /// Pairs in which the first replica has skipped the second.
+    skipped: Vec<(usize, usize)>,
 }
 
 impl Fleet {
     /// Starts replicas whose deployment has this many slots, and waits until they have their spares.
     fn new(size: usize, slots: u32) -> Self {
         let now = Timestamp::from_unix_ms(1_800_000_000_000);
-        let mut fleet = Self { now, replicas: Vec::new(), links: BTreeMap::new(), cut: Vec::new() };
+        let mut fleet =
+            Self { now, replicas: Vec::new(), links: BTreeMap::new(), cut: Vec::new(), skipped: Vec::new() };
         (0..size).for_each(|_| fleet.add(slots));
         fleet.run(15);
         fleet
@@ -99,7 +102,7 @@ impl Fleet {
                 let peers = (0..self.replicas.len()).filter(|other| *other != me);
                 let peers = peers.map(|it| Holder {
                     id: it as Id,
-                    has_share: true,
+                    has_share: !self.skipped.contains(&(me, it)),
                     is_retired: false,
                     is_reachable: !self.is_cut(me, it),
                 });
@@ -297,6 +300,16 @@ fn dead_replica_costs_its_slots_for_five_seconds_and_then_its_share() {
     assert_eq!(fleet.replicas[0].figures(DEPLOYMENT..=DEPLOYMENT).uncovered, 6);
     (0..6).for_each(|_| fleet.release(0, DEPLOYMENT));
     assert_eq!(fleet.fill(0, 9), 0);
+}
+
+#[test]
+fn spares_are_released_for_a_peer_that_has_not_skipped_the_lost_replicas() {
+    let mut fleet = Fleet::new(4, 100);
+    fleet.isolate(0);
+    fleet.isolate(1);
+    fleet.skipped = vec![(3, 0), (3, 1)];
+    fleet.run(120);
+    assert_eq!(fleet.fill(2, 100), 25);
 }
 
 #[test]
