@@ -1,5 +1,5 @@
-//! Rights that moved while a holder was unreachable. When it is the primary again, it must learn where they are, or it
-//! would reject requests that they cover.
+//! Rights that moved without the primary's knowledge, because it was unreachable or another replica relayed them. It
+//! must learn where they are, or it would reject requests that they cover.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,7 +16,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Default)]
 pub(super) struct StandIn {
-    /// For each unreachable holder, the accounts that have received rights without its knowledge.
+    /// For each holder, the accounts that have received rights without its knowledge.
     missed: BTreeMap<ReplicaId, BTreeSet<AccountKey>>,
     pub(super) check_at: Option<Timestamp>,
 }
@@ -25,14 +25,27 @@ impl StandIn {
     /// Records that an account has received rights.
     pub(super) fn record_transfer(&mut self, name: AccountKey, fleet: &Snapshot, now: Timestamp) {
         for holder in fleet.holders(name.caller, name.start).into_iter().filter(|id| !fleet.is_reachable(*id)) {
-            self.missed.entry(holder).or_default().insert(name);
-            self.check_at.get_or_insert(now.plus(CHECK_INTERVAL));
+            self.record_missed(holder, name, now);
         }
+    }
+
+    /// Records that `from` has replied to an account's request with rights. If it is not the primary, it may have
+    /// fetched them from there, and the primary then looks for them at `from`.
+    pub(super) fn record_loan(&mut self, from: ReplicaId, name: AccountKey, fleet: &Snapshot, now: Timestamp) {
+        let primary = fleet.primary(name.caller, name.start);
+        if primary != from && primary != fleet.me() {
+            self.record_missed(primary, name, now);
+        }
+    }
+
+    fn record_missed(&mut self, holder: ReplicaId, name: AccountKey, now: Timestamp) {
+        self.missed.entry(holder).or_default().insert(name);
+        self.check_at.get_or_insert(now.plus(CHECK_INTERVAL));
     }
 }
 
 impl Accounts {
-    /// Tells each primary that is reachable again which of its callers have rights here. No rights move.
+    /// Tells each primary that is reachable which of its callers have rights here. No rights move.
     pub(super) fn tell_returned_primaries(&mut self, fleet: &Snapshot) {
         if self.stand_in.check_at.is_none_or(|at| self.now < at) {
             return;

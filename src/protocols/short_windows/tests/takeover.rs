@@ -75,6 +75,25 @@ fn rights_that_a_peer_has_passed_on_are_not_taken_over() {
 }
 
 #[test]
+fn primary_finds_the_rights_that_a_stand_in_has_fetched_for_a_peer() {
+    let mut world = World::new(3, 100);
+    let order = world.order(CALLER);
+    let (primary, relay, requester) = (order[0], order[1], order[2]);
+    // The primary becomes reachable for the requester while its request is on the way to the stand-in.
+    world.partitions.push((primary.min(requester), primary.max(requester)));
+    world.request(requester, CALLER, 60, WAIT);
+    world.partitions.clear();
+    assert_eq!(world.messages[0].1, world.replicas[relay].id);
+    world.deliver_all();
+    world.wait(100);
+    world.deliver_all();
+
+    world.request(primary, CALLER, 40, WAIT);
+    world.deliver_all();
+    assert_eq!(world.decided, [Ok(()), Ok(())]);
+}
+
+#[test]
 fn lost_rights_are_taken_over_after_a_transfer_between_two_peers() {
     let mut chain = Chain::new();
     assert!(chain.admits(chain.requester, 50));
