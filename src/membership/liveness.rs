@@ -28,6 +28,8 @@ const UNKNOWN_FOR: Duration = Duration::from_secs(600);
 pub(crate) struct Peer {
     /// When its last frame arrived.
     pub(crate) last_seen: Timestamp,
+    /// The latest send time in its frames, by its own clock.
+    sent_at: Timestamp,
     /// When we sent the latest frame that the peer has confirmed receiving, by echoing its timestamp.
     pub(crate) echo: Timestamp,
     pub(crate) rtt_ms: u64,
@@ -79,6 +81,15 @@ impl Peers {
         self.by_id.len()
     }
 
+    /// Returns whether a frame from a silent peer is only a delayed or repeated one, and so no sign that it runs.
+    ///
+    /// The frames of a peer whose clock has stepped back look like those, but that peer has not been silent.
+    pub(crate) fn is_outdated(&self, contact: &Contact, time: Time) -> bool {
+        let Some(peer) = self.by_id.get(&contact.from) else { return false };
+        let is_new = contact.sent_at > peer.sent_at || contact.echo.is_some_and(|echo| echo > peer.echo);
+        !is_new && !self.was_seen_recently(contact.from, time)
+    }
+
     /// Updates a peer's state from the header of a frame that it sent: when it was last seen, the round-trip time and
     /// the clock skew. If too many senders are tracked, forgets the one that has been silent for longest.
     pub(crate) fn handle_contact(&mut self, contact: Contact, time: Time) {
@@ -93,6 +104,7 @@ impl Peers {
 
         let peer = self.by_id.entry(contact.from).or_default();
         peer.last_seen = now;
+        peer.sent_at = peer.sent_at.max(contact.sent_at);
         peer.contact = Some(contact);
 
         // An echo is one of our own send times, so one from the future cannot be right.
