@@ -238,13 +238,20 @@ impl BudgetPayer {
             overtaking.map_err(|inner| BudgetDenied { inner, requested })
         };
 
+        // Debts are repaid before the reservation, and again afterwards, because a new slice can have begun meanwhile.
+        let in_debt = |inner: CallerDenied| blocked(BudgetDenied { inner, requested: most });
         if let Some(ticket) = &ticket {
-            repay(caller, ticket).await.map_err(|inner| blocked(BudgetDenied { inner, requested: most }))?;
+            repay(caller, ticket).await.map_err(in_debt)?;
         }
 
         let (denied, is_behind_older) = match overtake(wanted) {
             Ok(overtaking) => match self.acquire_between(least, wanted).await {
-                Ok(permit) => return Ok((permit, overtaking)),
+                Ok(permit) => {
+                    if let Some(ticket) = &ticket {
+                        repay(caller, ticket).await.map_err(in_debt)?;
+                    }
+                    return Ok((permit, overtaking));
+                }
                 Err(denied) => (denied, false),
             },
             Err(denied) => (denied, true),
@@ -260,6 +267,7 @@ impl BudgetPayer {
         };
 
         let permit = self.account.acquire_enforced(estimate).await.map_err(blocked)?;
+        repay(caller, ticket).await.map_err(in_debt)?;
         ticket.hold(permit.0.claim(), counts_until(&permit.0, caller.now()));
         Ok((permit, overtaking))
     }

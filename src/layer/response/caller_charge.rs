@@ -129,12 +129,8 @@ impl Payer {
         }
 
         // Debts are repaid first, so a caller gets nothing from a window whose repayment is still due.
-        if ticket.debts.is_due()
-            && let Err(denied) = Box::pin(repay(caller, &ticket)).await
-        {
-            let mut rejection = CallerRejection::new(self, *expected, caller_debt::rejection(denied, caller), alone);
-            rejection.debt = ticket.debts.lasting(rejection.denied().by().unit());
-            return Err(rejection);
+        if ticket.debts.is_due() {
+            Box::pin(self.repay_debts(&ticket, expected, alone)).await?;
         }
 
         let ahead = self.estimates.poll_queues.of(caller.id()).ahead_of(arrived);
@@ -157,10 +153,29 @@ impl Payer {
             None => None,
         };
 
+        // A new window can have begun during the reservation.
+        if ticket.debts.is_due() {
+            Box::pin(self.repay_debts(&ticket, expected, alone)).await?;
+        }
+
         // If the request has the turn, it keeps it at most until neither reservation counts in any window.
         let until = |part: &Part| counts_until(&part.permit, caller.now());
         ticket.hold(part.permit.claim(), long.as_deref().map_or(Timestamp::ZERO, until).max(until(&part)));
         Ok(CallerReservation { long, repaid, ticket: Some(ticket), ..CallerReservation::new(self, demand, Ok(part)) })
+    }
+
+    /// Repays the caller's due debts, and rejects the request if they take the rest of a window.
+    async fn repay_debts(
+        &self,
+        ticket: &Ticket,
+        demand: &Demand,
+        alone: Claim,
+    ) -> Result<(), Box<CallerRejection<'_>>> {
+        let Err(denied) = repay(&self.caller, ticket).await else { return Ok(()) };
+
+        let mut rejection = CallerRejection::new(self, *demand, caller_debt::rejection(denied, &self.caller), alone);
+        rejection.debt = ticket.debts.lasting(rejection.denied().by().unit());
+        Err(rejection)
     }
 
     /// Reserves a claim that no refund can make room for, because tokens are not limited or it is too large.
