@@ -3,7 +3,7 @@
 //! Invariant: a process registers its address before its first lookup, and a leaving process runs until it has
 //! transferred its quota to its peers or its drain time is over.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quotum::cluster::ClusterConfig;
 use quotum::cluster::wire::{OLDEST_WIRE_VERSION, WIRE_VERSION};
@@ -62,6 +62,7 @@ impl World {
             latest_ms: 0,
             calm_wrongful: 0,
             calm_offered: 0,
+            rejected_in: BTreeSet::new(),
         };
 
         let started = Timestamp::from_unix_ms(replica.local_ms(self.at, self.plan.phase));
