@@ -32,6 +32,9 @@ const HEADER: &str = "\
 /// How many points a new floor lies below the measured percentage, which any change of timing moves a little.
 const FLOOR_MARGIN: u64 = 5;
 
+/// How often a seed that is below its floor is run again, each time with other network delays.
+const RERUNS: u64 = 4;
+
 /// Returns the percentage that follows `label` in a text.
 fn percent_after(label: &str, text: &str) -> Option<u64> {
     text.split_once(label)?.1.split_once('%')?.0.parse().ok()
@@ -77,6 +80,21 @@ impl KnownWaste {
 
     fn floor(&self, seed: u64) -> Option<u64> {
         percent_after("floor ", self.entries.get(&seed)?)
+    }
+
+    /// Replaces a result below the seed's floor by the median of several runs, because network delays alone move some
+    /// results by more than the margin. `rerun` runs the seed with the delays that a number selects.
+    pub(crate) fn median(&self, seed: u64, found: Violation, rerun: impl Fn(u64) -> Option<Violation>) -> Violation {
+        // This is `None` for any other violation, which therefore sorts first.
+        let served = |it: &Violation| percent_after("served ", &it.text).filter(|_| it.invariant == waste::INVARIANT);
+        if served(&found).is_none() || served(&found) >= self.floor(seed) {
+            return found;
+        }
+
+        let mut runs: Vec<Violation> = (1..=RERUNS).filter_map(rerun).chain([found]).collect();
+        runs.sort_by_key(served);
+        let index = if served(&runs[0]).is_some() { runs.len() / 2 } else { 0 };
+        runs.swap_remove(index)
     }
 
     /// Returns the violation that a sweep reports for a seed whose run found `violation`.
@@ -148,6 +166,17 @@ mod tests {
         assert_eq!(judge(7), [Some(INVARIANT), None, Some("token bucket limit")]);
         assert_eq!(judge(8), found);
         assert_eq!(judge(9)[1], Some(waste::INVARIANT));
+    }
+
+    #[test]
+    fn result_below_the_floor_is_replaced_by_the_median_unless_a_run_is_unsafe() {
+        let known = KnownWaste::parse("7: floor 71%", 500).expect("valid");
+        let serving = |percent: u64| Violation { text: format!("served {percent}%"), ..violation(waste::INVARIANT) };
+        assert_eq!(known.median(7, serving(71), |_| Some(serving(0))), serving(71));
+        assert_eq!(known.median(7, serving(60), |run| Some(serving(68 + run))), serving(70));
+        let unsafe_run = violation("token bucket limit");
+        let rerun = |run| Some(if run == 3 { unsafe_run.clone() } else { serving(80) });
+        assert_eq!(known.median(7, serving(60), rerun), unsafe_run);
     }
 
     #[test]

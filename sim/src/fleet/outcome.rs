@@ -14,7 +14,7 @@ pub(crate) struct RunOptions {
     /// Whether to record a trace line for every event.
     pub(crate) trace: bool,
     pub(crate) canary: Option<Canary>,
-    /// Breaks determinism on purpose, to test that the determinism check detects it.
+    /// Selects other random numbers for the network, as if the run were not deterministic.
     pub(crate) entropy: Option<u64>,
 }
 
