@@ -211,12 +211,12 @@ class TwoSites(Proxy):
 
 
 class SecuredProxy(Proxy):
-    """The chart with the config of docs/kubernetes.md, its setting for TLS, and a callers file instead of credentials."""
+    """The chart with the config of docs/kubernetes.md, TLS as values.yaml says, and a callers file instead of credentials."""
 
     has_bucket = True
 
     def config(self) -> str:
-        [tls] = re.findall(r"`proxy.tls` to `([^`]+)`", guide_steps.page("kubernetes"))
+        [tls] = re.findall(r"under proxy: tls: (.+)", (CHECKOUT / "deploy/chart/values.yaml").read_text())
         return replace(self.config_of("kubernetes"), "proxy:\n", f"proxy:\n  tls: {tls}\n")
 
     def initial_values(self) -> dict:
