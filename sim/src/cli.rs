@@ -293,7 +293,8 @@ fn run_batch(scenario: &Scenario, options: &Options, offsets: Range<u64>, summar
         match result {
             Ok(mut outcome) => {
                 let was_violated = outcome.violation.is_some();
-                let violation = outcome.violation.map(|found| median_run(scenario, &known, seed, found));
+                let violation =
+                    outcome.violation.map(|found| median_run(scenario, &known, seed, found, options.canary));
                 outcome.violation = known.judge(seed, violation);
                 summary.missed_goals += u64::from(was_violated && outcome.violation.is_none());
                 summary.add(&scenario.plan(seed), &outcome, 1 + u64::from(is_twice(number)));
@@ -313,9 +314,15 @@ fn run_batch(scenario: &Scenario, options: &Options, offsets: Range<u64>, summar
 }
 
 /// Returns the violation of a seed, or that of its median run if it is below its floor.
-fn median_run(scenario: &Scenario, known: &KnownWaste, seed: u64, found: Violation) -> Violation {
+fn median_run(
+    scenario: &Scenario,
+    known: &KnownWaste,
+    seed: u64,
+    found: Violation,
+    canary: Option<Canary>,
+) -> Violation {
     known.median(seed, found, |entropy| {
-        let options = RunOptions { entropy: Some(entropy), ..RunOptions::default() };
+        let options = RunOptions { entropy: Some(entropy), canary, ..RunOptions::default() };
         run_plan(&scenario.plan(seed), options).map_or_else(Some, |outcome| outcome.violation)
     })
 }
@@ -430,7 +437,7 @@ fn rewrite_known_waste(options: &Options) -> ExitCode {
     in_parallel(options.seeds_of(scenario) as usize, work, |number, result| {
         let seed = seed_of(number);
         let violation = result.map_or_else(Some, |outcome| outcome.violation);
-        let violation = violation.map(|found| median_run(scenario, &known, seed, found));
+        let violation = violation.map(|found| median_run(scenario, &known, seed, found, None));
         match &violation {
             None if known.contains(seed) => println!("{seed} passes"),
             Some(found) if known.judge(seed, violation.clone()).is_some() => {

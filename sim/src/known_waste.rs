@@ -93,7 +93,9 @@ impl KnownWaste {
 
         let mut runs: Vec<Violation> = (1..=RERUNS).filter_map(rerun).chain([found]).collect();
         runs.sort_by_key(served);
-        let index = if served(&runs[0]).is_some() { runs.len() / 2 } else { 0 };
+        // The runs that pass would sort last. If the median is one of them, the best run that fails stands for it.
+        let middle = (RERUNS as usize / 2).min(runs.len() - 1);
+        let index = if served(&runs[0]).is_some() { middle } else { 0 };
         runs.swap_remove(index)
     }
 
@@ -174,6 +176,7 @@ mod tests {
         let serving = |percent: u64| Violation { text: format!("served {percent}%"), ..violation(waste::INVARIANT) };
         assert_eq!(known.median(7, serving(71), |_| Some(serving(0))), serving(71));
         assert_eq!(known.median(7, serving(60), |run| Some(serving(68 + run))), serving(70));
+        assert_eq!(known.median(7, serving(60), |run| (run < 3).then(|| serving(80 + run))), serving(82));
         let unsafe_run = violation("token bucket limit");
         let rerun = |run| Some(if run == 3 { unsafe_run.clone() } else { serving(80) });
         assert_eq!(known.median(7, serving(60), rerun), unsafe_run);

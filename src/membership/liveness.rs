@@ -26,8 +26,10 @@ const UNKNOWN_FOR: Duration = Duration::from_secs(600);
 /// Connection state for one peer.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Peer {
-    /// When its last frame arrived.
+    /// When its last frame arrived that showed that it runs.
     pub(crate) last_seen: Timestamp,
+    /// When any of its frames last arrived.
+    arrived_at: Timestamp,
     /// The latest send time in its frames, by its own clock.
     sent_at: Timestamp,
     /// When we sent the latest frame that the peer has confirmed receiving, by echoing its timestamp.
@@ -81,13 +83,16 @@ impl Peers {
         self.by_id.len()
     }
 
-    /// Returns whether a frame from a silent peer is only a delayed or repeated one, and so no sign that it runs.
+    /// Records a frame's arrival, and returns whether it shows that its sender runs. A single delayed or repeated frame
+    /// does not.
     ///
-    /// The frames of a peer whose clock has stepped back look like those, but that peer has not been silent.
-    pub(crate) fn is_outdated(&self, contact: &Contact, time: Time) -> bool {
-        let Some(peer) = self.by_id.get(&contact.from) else { return false };
+    /// After a clock has stepped back, the frames of a running peer look old too. But they follow each other closely.
+    pub(crate) fn record_arrival(&mut self, contact: &Contact, time: Time) -> bool {
+        let Some(peer) = self.by_id.get_mut(&contact.from) else { return true };
+        let previous = std::mem::replace(&mut peer.arrived_at, time.now).max(peer.last_seen);
+
         let is_new = contact.sent_at > peer.sent_at || contact.echo.is_some_and(|echo| echo > peer.echo);
-        !is_new && !self.was_seen_recently(contact.from, time)
+        is_new || time.now.since(previous) < time.interval * REACHABLE_TICKS * 2
     }
 
     /// Updates a peer's state from the header of a frame that it sent: when it was last seen, the round-trip time and
@@ -209,3 +214,22 @@ pub(crate) const UNREACHABLE_AFTER: Duration = Duration::from_secs(5);
 
 /// Waits for peers grow with the round trip up to this one.
 pub(super) const MAX_ROUND_TRIP: Duration = Duration::from_millis(500);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn old_frame_shows_a_running_peer_only_if_another_came_just_before() {
+        let at = |ms: u64| Timestamp::from_unix_ms(1_000_000 + ms);
+        let frame = |sent: u64| Contact { from: ReplicaId::from_bits(1), sent_at: at(sent), echo: None };
+        let mut peers = Peers::default();
+        peers.handle_contact(frame(20_000), Time::starting(at(20_000)));
+
+        let mut arrives = |sent, now| peers.record_arrival(&frame(sent), Time::starting(at(now)));
+        assert!(!arrives(20_000, 25_000), "a replay");
+        assert!(!arrives(1_000, 30_000), "the first frame after its clock has stepped back");
+        assert!(arrives(1_200, 30_200), "the second one");
+        assert!(arrives(40_000, 40_000), "a new frame");
+    }
+}
