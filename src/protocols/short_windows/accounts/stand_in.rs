@@ -45,7 +45,7 @@ impl StandIn {
 }
 
 impl Accounts {
-    /// Tells each primary that is reachable which of its callers have rights here. No rights move.
+    /// Reports to the reachable primaries which of their callers have unspent rights here. It transfers nothing.
     pub(super) fn tell_returned_primaries(&mut self, fleet: &Snapshot) {
         if self.stand_in.check_at.is_none_or(|at| self.now < at) {
             return;

@@ -78,7 +78,9 @@ fn rights_that_a_peer_has_passed_on_are_not_taken_over() {
 fn primary_finds_the_rights_that_a_stand_in_has_fetched_for_a_peer() {
     let mut world = World::new(3, 100);
     let order = world.order(CALLER);
-    let (primary, relay, requester) = (order[0], order[1], order[2]);
+    let primary = order[0];
+    let relay = order[1];
+    let requester = order[2];
     // The primary becomes reachable for the requester while its request is on the way to the stand-in.
     world.partitions.push((primary.min(requester), primary.max(requester)));
     world.request(requester, CALLER, 60, WAIT);
