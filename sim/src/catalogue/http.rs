@@ -388,7 +388,8 @@ fn outages(seed: u64, preset: Preset) -> Plan {
     plan.slots = rng.pick(&[2, 3, 3, 3]);
     plan.workload.shape = rng.pick(&[Shape::Uniform, Shape::Zipf, Shape::One]);
     plan.clock_range_ms = 15;
-    plan.wait = rng.pick(&[plan.wait, preset.policy().wait]);
+    // The second rule needs a wait of two round trips, and one takes up to 20 ms with turmoil's steps of 5 ms.
+    plan.wait = rng.pick(&[Duration::from_millis(200), preset.policy().wait]);
     set_judged_limit(&mut plan, &mut rng);
 
     // With `never_exceed`, new pods wait until vanished ones are confirmed dead. By default that outlasts a run.
