@@ -99,6 +99,7 @@ impl Fleet {
     }
 
     pub fn log(&self, number: usize) -> String {
+        self.pods.iter().for_each(Pod::await_queued_lines);
         self.folder.read(&format!("pod-{number}.log"))
     }
 

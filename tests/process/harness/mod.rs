@@ -106,6 +106,15 @@ impl Process {
         assert!(Command::new("kill").args(["-s", name, &self.0.id().to_string()]).status().unwrap().success());
     }
 
+    /// Returns whether the thread with this name runs, or waits for a core or the disk. It is false without `/proc`.
+    pub fn is_thread_busy(&self, name: &str) -> bool {
+        let Ok(threads) = std::fs::read_dir(format!("/proc/{}/task", self.0.id())) else { return false };
+        let busy = ["R", "D"].map(|state| format!("({name}) {state} "));
+
+        let mut stats = threads.flatten().filter_map(|thread| std::fs::read_to_string(thread.path().join("stat")).ok());
+        stats.any(|stat| busy.iter().any(|state| stat.contains(state)))
+    }
+
     /// Returns the exit code.
     pub fn wait_for_exit(&mut self) -> Option<i32> {
         self.0.wait().unwrap().code()

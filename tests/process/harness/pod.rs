@@ -109,7 +109,13 @@ impl Pod {
         self.signal("HUP");
     }
 
+    /// Waits until the log's queued lines are written. On a busy machine, they can be later than a response.
+    pub fn await_queued_lines(&self) {
+        until("the log is written", || !self.process.is_thread_busy("quotum-log"));
+    }
+
     pub fn log(&self) -> String {
+        self.await_queued_lines();
         self.folder.read(&self.log_file)
     }
 
