@@ -55,7 +55,10 @@ fn unknown_arguments_are_reported_without_their_values() {
     assert!(!log.contains(SECRET), "{log}");
     let response = pod.get("rls/http", "/healthcheck");
     assert!(response.starts_with("HTTP/1.1 200"), "{response}");
-    assert!(!start(&[], &[]).log().contains("WARN"));
+
+    let log = start(&[], &[]).log();
+    // The daily rule warns at a first start, and that line may not be written yet.
+    assert!(log.lines().all(|line| !line.contains("WARN") || line.contains("callers_recounted")), "{log}");
 }
 
 #[test]
