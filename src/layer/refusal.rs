@@ -364,6 +364,12 @@ fn slot_error(denied: &SlotDenied, model: &str, wording: Wording, name: &str, af
     Refusal { kind: "requests", ..Refusal::over_budget(message, &limit, Some(after)) }
 }
 
+/// Returns the 504 for a request that was never sent, because each of its reservations had ended by then.
+pub(crate) fn never_in_time() -> Refusal {
+    let message = "The request could not be sent within the window that it had reserved in. Send it again.";
+    Refusal::upstream(StatusCode::GATEWAY_TIMEOUT, message, "upstream_timeout")
+}
+
 /// Returns the 429 for a request that is larger than the upstream's own limit.
 pub fn over_upstreams_limit(model: &str) -> Refusal {
     let message = format!(

@@ -226,10 +226,7 @@ impl Shared {
             granted = Box::pin(selector.again(deployment)).await;
         }
 
-        Err(selector.refusal(&call.model, family).unwrap_or_else(|| {
-            let message = "The request could not be sent within the window that it had reserved in. Send it again.";
-            Refusal::upstream(StatusCode::GATEWAY_TIMEOUT, message, "upstream_timeout")
-        }))
+        Err(selector.refusal(&call.model, family).unwrap_or_else(refusal::never_in_time))
     }
 
     fn reject<A>(&self, refusal: Refusal) -> Response<Answer<A>> {

@@ -242,7 +242,7 @@ impl Proxy {
                 // The reservation became outdated before the request was sent.
                 renewals += 1;
                 if renewals > MAX_RENEWALS {
-                    return Err(failure_response(&Failure::Slow));
+                    return Err(refusal::never_in_time());
                 }
                 granted = Box::pin(failover.again(route)).await;
                 continue;

@@ -127,6 +127,29 @@ async fn late_request_is_charged_to_the_window_it_is_sent_in() {
     }
 }
 
+/// The clock of a pod that is so slow that a minute passes between any two readings.
+struct Racing(AtomicU64);
+
+impl Clock for Racing {
+    fn now(&self) -> Timestamp {
+        Timestamp::from_unix_ms(self.0.fetch_add(60_000, Ordering::Relaxed))
+    }
+}
+
+#[tokio::test]
+async fn a_request_that_is_never_in_time_does_not_blame_the_upstream() {
+    let text = format!("deployments: [{{ id: a, model: m, upstream: 'STUB/v1', limits: [{TWO_A_MINUTE}] }}]");
+    let clock = Racing(AtomicU64::new(MINUTE + 30_000));
+    let bench = Bench::with_clock(stub().await, &text, Extra::default(), clock);
+
+    let response = bench.chat(hello(), &[]).await;
+
+    assert_eq!(response.status, StatusCode::GATEWAY_TIMEOUT);
+    assert_eq!(response.error()["code"], "upstream_timeout");
+    assert!(response.text.contains("could not be sent within the window"), "{}", response.text);
+    assert_eq!(ledger(&bench.stub).await, serde_json::json!([]));
+}
+
 #[tokio::test]
 async fn a_delay_within_the_window_changes_nothing() {
     let mut network = SlowNetwork::new(TWO_A_MINUTE, TWO_A_MINUTE, "").await;
