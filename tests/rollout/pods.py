@@ -9,6 +9,7 @@ import subprocess
 import time
 from collections.abc import Callable
 from pathlib import Path
+from typing import NamedTuple
 
 from upstream import OUTPUT_TOKENS
 
@@ -26,16 +27,24 @@ def until(what: str, is_done: Callable[[], bool]) -> None:
         time.sleep(0.1)
 
 
-def status_of(address: str, path: str, body: str | None = None, headers: dict[str, str] | None = None) -> int | None:
-    """Returns the status of a response, or None if the pod is not listening."""
+class Reply(NamedTuple):
+    # None if the pod is not listening.
+    status: int | None
+    body: bytes
+
+
+def call(address: str, path: str, body: str | None = None, headers: dict[str, str] | None = None) -> Reply:
     try:
         with contextlib.closing(http.client.HTTPConnection(address, timeout=TIMEOUT_SECONDS)) as connection:
             connection.request("POST" if body else "GET", path, body, headers or {})
             response = connection.getresponse()
-            response.read()
-            return response.status
+            return Reply(response.status, response.read())
     except (OSError, http.client.HTTPException):
-        return None
+        return Reply(None, b"")
+
+
+def status_of(address: str, path: str, body: str | None = None, headers: dict[str, str] | None = None) -> int | None:
+    return call(address, path, body, headers).status
 
 
 def free_address(host: str, kind: socket.SocketKind) -> str:
@@ -52,6 +61,8 @@ class Fleet:
         # Whether the pods that start from now on have `preset: whole_limit`.
         self.has_preset = has_preset
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
+        # A line for each response that was neither a success nor a 429.
+        self.errors: list[str] = []
         # Each listener has its own loopback address, so that no other test takes its port while its pod restarts.
         network = "127.59" if has_preset else "127.58"
         self.proxies = [free_address(f"{network}.1.{pod + 1}", socket.SOCK_STREAM) for pod in PODS]
@@ -96,7 +107,13 @@ class Fleet:
         message = {"role": "user", "content": f"{account} {time.time()}"}
         body = json.dumps({"model": model, "max_tokens": OUTPUT_TOKENS, "messages": [message]})
         headers = {"authorization": f"Bearer {GATEWAY_KEY}", "content-type": "application/json", **headers}
-        return status_of(self.proxies[pod], "/v1/chat/completions", body, headers)
+
+        began = time.monotonic()
+        reply = call(self.proxies[pod], "/v1/chat/completions", body, headers)
+        if reply.status not in (200, 429, None):
+            seconds = time.monotonic() - began
+            self.errors.append(f"pod {pod} responded to {account} with {reply.status} after {seconds:.2f} s: {reply.body!r}")
+        return reply.status
 
     def logs(self) -> str:
         return "".join(f"--- {path.name}\n{path.read_text()[-6000:]}" for path in sorted(self.folder.glob("*.log")))

@@ -116,9 +116,8 @@ def accounts(limit: Limit, steps: int) -> list[str]:
 class Rollout:
     def __init__(self, folder: Path, has_preset: bool) -> None:
         self.upstream, self.steps, self.stopped = Upstream(), 0, threading.Event()
-        # The (account, pod) pairs with a rejection since the latest step, and all statuses that pods have returned.
+        # The (account, pod) pairs with a rejection since the latest step.
         self.rejected: set[tuple[str, int]] = set()
-        self.statuses: set[int | None] = set()
         # The times from which callers can spend their minute again.
         self.new_minutes: list[float] = []
         common = {"upstream": self.upstream.base, "price": PRICE, "wait": "200ms"}
@@ -135,7 +134,6 @@ class Rollout:
             known, rejected = accounts(limit, max(self.steps, 1)), self.rejected
             account = known[turn // 2 % len(known) if turn % 2 else -1]
             status = self.fleet.send(pod, "open" if limit in OF_CALLERS else limit.name, account, {"x-user": account})
-            self.statuses.add(status)
             if status == 429:
                 rejected.add((account, pod))
             if self.stopped.wait(0 if status == 200 else 0.25):
@@ -147,7 +145,6 @@ class Rollout:
         for pod in PODS:
             for _ in range(2 * bucket.allowed):
                 status = self.fleet.send(pod, bucket.name, bucket.name, {"x-user": bucket.name})
-                self.statuses.add(status)
                 if status != 200:
                     break
         return bool(self.upstream.of(bucket.name, since))
@@ -199,7 +196,7 @@ class Rollout:
                 assert measured <= limit.allowed, (
                     f"the upstream counts {measured} for {account}, but the limit is {limit.allowed}"
                 )
-        assert self.statuses <= {200, 429, None}, f"pods responded with {self.statuses}"
+        assert not self.fleet.errors, "\n".join(self.fleet.errors[:10])
 
     def check_late_overrun(self) -> None:
         """Pod 0 reports an overrun after its slice has closed. The released pods repay it with their shares."""
