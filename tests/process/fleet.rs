@@ -377,6 +377,22 @@ fn full_log_disk_does_not_affect_the_pod() {
     assert_eq!(pod.wait_for_exit(), Some(0));
 }
 
+/// Waits until the pods have read every datagram that any of them has already sealed.
+///
+/// One loop in each pod sends datagrams, and reads them in order. So a pod that has read a marker has sent what it had
+/// sealed before, and with a second marker it has read what its peers had sent.
+fn until_datagrams_are_read(fleet: &Fleet) {
+    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+    for _ in 0..2 {
+        for (pod, address) in fleet.pods.iter().zip(&fleet.gossip) {
+            let markers = || pod.metric(r#"quotum_frames_rejected_total{reason="foreign"}"#);
+            let before = markers();
+            socket.send_to(b"marker", address).unwrap();
+            until("the pod has read the marker", || markers() > before);
+        }
+    }
+}
+
 #[test]
 fn gossip_key_is_rotated_while_serving_and_never_exposed() {
     let fleet = Fleet::start(&[LIMIT; 3]);
@@ -384,6 +400,8 @@ fn gossip_key_is_rotated_while_serving_and_never_exposed() {
     let steps = [format!("{old}\n{new}\n"), format!("{new}\n{old}\n"), format!("{new}\n")];
     let reload_count = |number: usize| fleet.log(number).matches("the key file changed").count();
     for (step, keys) in (1..).zip(&steps) {
+        // A datagram with the old key that is still unread would be rejected once that key is removed.
+        until_datagrams_are_read(&fleet);
         fleet.folder.replace("key", keys);
         for (number, pod) in fleet.pods.iter().enumerate() {
             // Pods that have not been signalled yet may reload the file by polling, so any order must work.
