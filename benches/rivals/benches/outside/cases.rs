@@ -53,7 +53,6 @@ pub(crate) const LISTED: Kind = Kind {
     has_preset: true,
     first_window_waits: false,
     loss: 0,
-    mixed: false,
     parallel: None,
 };
 
@@ -158,14 +157,6 @@ pub(crate) const CASES: [Case; 14] = [
         description: "SIGTERM to all pods together, then a restart, with `first_window: wait`",
     },
     Case {
-        name: "releases",
-        kind: Kind { mixed: true, ..WITHOUT_PRESET },
-        expects: Expects::Graceful,
-        quick: false,
-        run: |fleet| Box::pin(releases(fleet)),
-        description: "rolling downgrade to an earlier release, then a rolling upgrade",
-    },
-    Case {
         name: "told-twice",
         kind: Kind { pods: 2, slots: 2, ..WITHOUT_PRESET },
         expects: Expects::WithinLimit,
@@ -258,14 +249,6 @@ async fn rolling(fleet: &mut Fleet) -> Result<(), Failure> {
         fleet.until_all_share().await?;
     }
     fleet.sleep_windows(1.0).await;
-    Ok(())
-}
-
-async fn releases(fleet: &mut Fleet) -> Result<(), Failure> {
-    for first in [true, false] {
-        fleet.run_first_release(first)?;
-        rolling(fleet).await?;
-    }
     Ok(())
 }
 

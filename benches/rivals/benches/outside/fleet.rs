@@ -5,7 +5,7 @@
 //! checked.
 
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -72,8 +72,6 @@ pub(crate) struct Kind {
     pub(crate) first_window_waits: bool,
     /// The percentage of gossip datagrams lost. If it is not zero, gossip goes through a UDP relay that drops them.
     pub(crate) loss: u32,
-    /// Whether pods of the first release take part.
-    pub(crate) mixed: bool,
     /// A limit on requests in flight, which replaces the token limit.
     pub(crate) parallel: Option<Parallel>,
 }
@@ -97,8 +95,6 @@ pub(crate) struct Environment {
     pub(crate) folder: Folder,
     pub(crate) ground: HostNetwork,
     pub(crate) quotum: PathBuf,
-    /// The binary of the first release, if it was built.
-    pub(crate) first_release: Option<PathBuf>,
     pub(crate) namespaces: bool,
     pub(crate) window: Duration,
 }
@@ -141,8 +137,6 @@ pub(crate) struct Fleet {
     _stub: Process,
     stub_at: SocketAddr,
     started: usize,
-    /// The binary for newly started pods.
-    pub(crate) program: PathBuf,
     members: Arc<Mutex<Vec<Arc<Member>>>>,
 }
 
@@ -160,13 +154,12 @@ impl Fleet {
         }
         let listen = site.ground.upstream(matches!(wires, Wires::Relay(_))).to_string();
         let arguments = ["stub", "--listen", &listen, "--first-byte-ms", FIRST_BYTE_MS, "--body-ms", BODY_MS];
-        let program = site.quotum.clone();
-        let stub = start(&site, &program, format!("{name}-stub"), None, &arguments).await?;
+        let stub = start(&site, format!("{name}-stub"), None, &arguments).await?;
         let stub_at = stub.addr("stub")?;
         let slots = (0..kind.slots).map(|slot| wires.slot(slot)).collect::<Result<_, _>>()?;
         let members = Arc::default();
         let (pods, started) = (Vec::new(), 0);
-        let mut fleet = Self { name, site, kind, pods, wires, slots, _stub: stub, stub_at, started, program, members };
+        let mut fleet = Self { name, site, kind, pods, wires, slots, _stub: stub, stub_at, started, members };
         // List all pods before the first lookup, as for a Kubernetes Deployment.
         for slot in 0..kind.pods {
             fleet.list(slot)?;
@@ -194,13 +187,6 @@ impl Fleet {
         }
     }
 
-    /// Chooses whether new pods run the first release or the current one.
-    pub(crate) fn run_first_release(&mut self, first: bool) -> Result<(), Failure> {
-        let first_release = || self.site.first_release.clone().ok_or("QUOTUM_FIRST_RELEASE is not set");
-        self.program = if first { first_release()? } else { self.site.quotum.clone() };
-        Ok(())
-    }
-
     fn host(&self) -> String {
         format!("{}.outside", self.name)
     }
@@ -211,7 +197,7 @@ impl Fleet {
         self.started += 1;
         let config = self.site.folder.write(&format!("{name}.yaml"), &self.config(slot)?)?;
         let namespace = self.slots[slot].namespace.as_deref();
-        let process = start(&self.site, &self.program, name, namespace, &["serve", "--config", &config]).await?;
+        let process = start(&self.site, name, namespace, &["serve", "--config", &config]).await?;
         let (proxy, admin) = (process.addr("proxy")?, process.addr("admin")?);
         let member = Arc::new(Member {
             proxy: Callers::new(proxy),
@@ -452,12 +438,11 @@ fn pick_pod(members: &Mutex<Vec<Arc<Member>>>, number: u64) -> Option<Arc<Member
 /// Starts a process, in a network namespace if one is given. Startup can be slow, so it runs on a blocking thread.
 async fn start(
     site: &Arc<Environment>,
-    program: &Path,
     name: String,
     namespace: Option<&str>,
     arguments: &[&str],
 ) -> Result<Process, Failure> {
-    let program = program.to_str().ok_or("the path of quotum is not UTF-8")?.to_owned();
+    let program = site.quotum.to_str().ok_or("the path of quotum is not UTF-8")?.to_owned();
     let mut line: Vec<String> = Vec::new();
     if let Some(namespace) = namespace {
         line.extend(["nsenter".to_owned(), format!("--net=/run/netns/{namespace}")]);

@@ -97,8 +97,7 @@ async fn run(options: &Options, namespaces: bool) -> Result<Vec<String>, Failure
     folder.write("key", &"5a".repeat(32))?;
     let ground = HostNetwork::new(&folder, namespaces)?;
     let window = if options.quick { QUICK } else { WINDOW };
-    let first_release = std::env::var_os("QUOTUM_FIRST_RELEASE").map(Into::into);
-    let site = Arc::new(Environment { folder, ground, quotum: quotum()?, first_release, namespaces, window });
+    let site = Arc::new(Environment { folder, ground, quotum: quotum()?, namespaces, window });
     println!(
         "{LIMIT} tokens per {window:?}, with twice that offered. Usage is the stub's count for each full window under load.\n\n\
          | case | partition method | over, tokens | used, % of the limit | lost, % \
@@ -123,10 +122,6 @@ async fn run(options: &Options, namespaces: bool) -> Result<Vec<String>, Failure
     for (number, case) in CASES.iter().filter(chosen).enumerate() {
         if !namespaces && case.kind.seeds == Seeds::Name {
             println!("| {} | SKIPPED: DNS discovery needs namespaces | | | | | | | |", case.name);
-            continue;
-        }
-        if case.kind.mixed && site.first_release.is_none() {
-            println!("| {} | SKIPPED: QUOTUM_FIRST_RELEASE is not set | | | | | | | |", case.name);
             continue;
         }
         if running.len() == AT_A_TIME {
