@@ -56,27 +56,8 @@ const PAGES: &[(&str, &str)] = pages![
     "glossary",
 ];
 
-/// Names that earlier releases accepted, each with the page that has its text.
-const FORMER_NAMES: [(&str, &str); 13] = [
-    ("api-keys", "caller-limits"),
-    ("concurrency", "caller-limits"),
-    ("cloud-identity", "providers"),
-    ("native-apis", "providers"),
-    ("networks", "providers"),
-    ("performance", "choosing"),
-    ("with-and-without", "choosing"),
-    ("python-frameworks", "python"),
-    ("usage-reports", "usage-records"),
-    ("record-format", "usage-records"),
-    ("dry-run", "production"),
-    ("rivals", "choosing"),
-    ("older-versions", "upgrading"),
-];
-
 /// Returns the text of a page.
 pub(crate) fn page(name: &str) -> Option<&'static str> {
-    let renamed = FORMER_NAMES.iter().find(|(former, _)| *former == name);
-    let name = renamed.map_or(name, |(_, current)| current);
     PAGES.iter().find(|(known, _)| *known == name).map(|(_, text)| *text)
 }
 

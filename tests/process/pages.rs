@@ -47,9 +47,6 @@ fn help_prints_the_embedded_manual() {
             "{page}"
         );
     }
-    for (released, page) in [("usage-reports", "usage-records"), ("python-frameworks", "python")] {
-        assert_eq!(help(&[released]).stdout, help(&[page]).stdout);
-    }
     assert_eq!(help(&["nothing"]).status.code(), Some(64));
     assert!(String::from_utf8_lossy(&help(&["serve"]).stdout).contains("Usage: quotum serve"));
 }
