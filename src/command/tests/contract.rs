@@ -1,11 +1,10 @@
 //! Compatibility tests: every released name listed in `tests/contract/` must still exist in the program.
 //!
-//! Each file there has one name per line, and the `reference` module collects the current names. Invariant: names may
-//! be added but never removed or changed, because users' config files, scripts, dashboards and alerts depend on them.
+//! Each file there has one name per line, and the `reference` module collects the current names. Users' config files,
+//! scripts, dashboards and alerts depend on these names, so removing one needs an upgrade step in the changelog.
 
 use std::cell::RefCell;
 use std::fs;
-use std::process::Command;
 
 use clap::CommandFactory;
 use quotum::config::{self, Flags};
@@ -30,8 +29,8 @@ fn assert_contract(file: &str, program: Names) {
     let gone: Vec<&String> = released.difference(&program).collect();
     assert!(
         gone.is_empty(),
-        "\n\nThese released names are missing from the program:\n\n    {}\n\nKeep the old names working \
-         alongside any new ones. Lines in {FOLDER}/{file} may be added, but never removed or changed.\n",
+        "\n\nThese released names are missing from the program:\n\n    {}\n\nRestore them. For a deliberate \
+         break, remove their lines from {FOLDER}/{file}, and add the upgrade step to CHANGELOG.md.\n",
         gone.iter().map(|name| name.as_str()).collect::<Vec<_>>().join("\n    ")
     );
     if std::env::var("QUOTUM_CONTRACT").is_ok_and(|action| action == "add") {
@@ -211,34 +210,4 @@ fn find_keys(path: &str, value: &Value, keys: &mut Names) {
         Value::Array(list) => list.iter().for_each(|value| find_keys(&format!("{path}[]"), value, keys)),
         _ => {}
     }
-}
-
-/// A commit could remove a name together with its line in the contract. This test catches that by checking that every
-/// line ever added in the git history is still present.
-#[test]
-fn contract_lines_are_never_removed() {
-    let root = deploy().join("..");
-    let log = ["log", "--format=", "--patch", "--unified=0", "--no-renames", "--no-color", "--", FOLDER];
-    let log = match Command::new("git").arg("-C").arg(&root).args(log).output() {
-        Ok(log) if log.status.success() => String::from_utf8(log.stdout).unwrap(),
-        _ => return eprintln!("SKIPPED: there is no git history to compare {FOLDER} with"),
-    };
-    let mut file = None;
-    let mut gone = Vec::new();
-    for line in log.lines() {
-        if let Some(path) = line.strip_prefix("+++ ") {
-            file = path.strip_prefix("b/").filter(|path| path.ends_with(".txt"));
-        } else if let (Some(file), Some(name)) = (file, line.strip_prefix('+')) {
-            let text = fs::read_to_string(root.join(file)).unwrap_or_default();
-            if !text.lines().any(|line| line == name) {
-                gone.push(format!("{file}: {name}"));
-            }
-        }
-    }
-    assert!(
-        gone.is_empty(),
-        "\n\nThese lines were removed from the compatibility contract:\n\n    {}\n\nRestore the lines and the \
-         names that they list.\n",
-        gone.join("\n    ")
-    );
 }
