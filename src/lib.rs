@@ -218,20 +218,11 @@ pub use message::silence::fuzz as fuzz_silence_message;
 #[doc(hidden)]
 pub use protocols::slots::slots_message as fuzz_slots_message;
 
-// The name of earlier releases.
-#[doc(hidden)]
-pub use ledger::UsageEstimate as Outlook;
-
 /// Runs the examples in these pages as doctests.
 #[cfg(all(doctest, feature = "server"))]
 #[doc = include_str!("../README.md")]
 #[doc = include_str!("../docs/embedding.md")]
 struct Pages;
-
-/// Runs the examples of the first release's README as doctests, because users have copied them.
-#[cfg(all(doctest, feature = "server"))]
-#[doc = include_str!("../tests/contract/first-readme.md")]
-struct FirstReadme;
 
 /// Returns the size of a slow test: small in `cargo test`, and full in the gates that set `QUOTUM_CI`.
 #[cfg(test)]

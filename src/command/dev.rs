@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use quotum::pod::variables::is_setting;
-use quotum::server::listen::bind_at;
+use quotum::server::listener::bind_at;
 use quotum::telemetry::PodStatus;
 use rustix::process::WaitOptions;
 use serde_json::json;

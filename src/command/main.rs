@@ -477,7 +477,7 @@ async fn serve(serve: Serve) -> ExitCode {
 }
 
 async fn serve_stub(options: Stub) -> ExitCode {
-    match server::listen::bind_at(options.listen).await {
+    match server::listener::bind_at(options.listen).await {
         Ok(listener) => to_exit_code(serve_stub_at(options, listener).await),
         Err(error) => {
             let at = options.listen;

@@ -131,14 +131,6 @@ pub struct Checked {
     pub remarks: Vec<String>,
 }
 
-/// Checks a file using this machine's environment variables and files.
-///
-/// # Errors
-/// As [`load`].
-pub fn check_here(path: &Path) -> Result<Checked, ConfigError> {
-    load(Some(path), &environment, &Flags::default()).map(checked)
-}
-
 fn checked(config: Config) -> Checked {
     let understood = config.deployments.iter().map(|deployment| describe::describe_deployment(deployment));
     let missing = profile::missing(config.deployments.iter().map(|deployment| &**deployment));

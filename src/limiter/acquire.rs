@@ -113,12 +113,6 @@ impl<'a> Acquire<'a> {
         self
     }
 
-    /// Earlier name of [`Self::wait_for_refunds`].
-    #[doc(hidden)]
-    pub fn at_last(self) -> Self {
-        self.wait_for_refunds()
-    }
-
     /// Like [`wait_for_refunds`](Self::wait_for_refunds), but waits up to `wait` during a burst. In a burst, the limit
     /// is full of reservations whose refunds are likely to make room. A `wait` of 250 ms or less has no additional
     /// effect.
@@ -129,12 +123,6 @@ impl<'a> Acquire<'a> {
     pub fn wait_in_burst(mut self, wait: Duration, estimate: &'a (impl Fn() -> UsageEstimate + Sync)) -> Self {
         self.wait_in_burst = (wait > MAX_TRANSFER_WAIT).then_some((wait, estimate));
         self.wait_for_refunds()
-    }
-
-    /// Earlier name of [`Self::wait_in_burst`].
-    #[doc(hidden)]
-    pub fn in_bursts(self, wait: Duration, estimate: &'a (impl Fn() -> UsageEstimate + Sync)) -> Self {
-        self.wait_in_burst(wait, estimate)
     }
 
     /// Passes the queued request's latest usage estimate to the ledger.

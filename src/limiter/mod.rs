@@ -248,12 +248,6 @@ impl Limiter {
         }
     }
 
-    /// Earlier name of [`Self::receive_pause`].
-    #[doc(hidden)]
-    pub fn hear_pause(&self, limit: LimitId, until: Timestamp) {
-        self.receive_pause(limit, until);
-    }
-
     /// Returns the upstream limits learned so far, by limit and unit. The flag is true if this replica learned the
     /// value from the upstream itself, in which case it is gossiped to peers.
     #[doc(hidden)]
@@ -267,12 +261,6 @@ impl Limiter {
     pub fn receive_learned(&self, limit: LimitId, unit: Unit, learned: Learned) {
         let now = self.now();
         self.inner.lock().ledger.receive_learned(limit, unit, learned, now);
-    }
-
-    /// Earlier name of [`Self::receive_learned`].
-    #[doc(hidden)]
-    pub fn hear_learned(&self, limit: LimitId, unit: Unit, learned: Learned) {
-        self.receive_learned(limit, unit, learned);
     }
 
     /// Returns `Ready` when the ledger has a message to send immediately, or a new deadline.

@@ -23,6 +23,7 @@ mod tests;
 mod upstream;
 mod watched_files;
 
+pub use self::downstream::listener;
 pub use self::fd_limit::raise_open_files;
 pub use self::lifecycle::{LEAVE_WITHIN, Pod, builder};
 pub use self::start_error::StartError;
@@ -30,17 +31,12 @@ pub use self::upstream::client::Client;
 pub use self::upstream::tls::client_tls;
 // For the target in fuzz/.
 pub use self::auth::jwt::fuzz::jwt as fuzz_jwt;
-// Aliases that keep the released module paths working.
-pub use self::downstream::listener as listen;
-pub use self::lifecycle as pod;
-pub use crate::record_reader;
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::sync::Arc;
 
 use self::auth::credentials;
 use self::downstream::connection;
-use self::downstream::listener;
 use self::downstream::tls;
 use self::downstream::workers;
 use self::records::writer::Writer;

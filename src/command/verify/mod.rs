@@ -72,7 +72,7 @@ fn prepare(options: &Options) -> Result<(Arc<Gateway>, Vec<Workload>)> {
 }
 
 async fn verify(options: &Options, gateway: Arc<Gateway>, workloads: &[Workload]) -> Result<u8> {
-    let listener = quotum::server::listen::bind_at(options.listen).await;
+    let listener = quotum::server::listener::bind_at(options.listen).await;
     let listener = listener.with_context(|| format!("cannot listen on {}. Change --listen", options.listen))?;
     print_error(format_args!("The stub upstream is at http://{}/v1.", listener.local_addr()?));
     tokio::spawn(axum::serve(listener, gateway.clone().upstream()).into_future());

@@ -242,13 +242,6 @@ impl<B: Body<Data = Bytes>> Metered<B> {
         this
     }
 
-    /// Keeps the request's slots until the inner body ends, fails or is dropped.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn holding(self, slots: Vec<Slot>) -> Self {
-        self.with_slots(None, slots)
-    }
-
     /// Keeps the slots until the inner body ends. They are released at once if it is already complete.
     pub(crate) fn with_slots(mut self, of_deployment: Option<Slot>, of_callers: Vec<Slot>) -> Self {
         if (of_deployment.is_some() || !of_callers.is_empty()) && !self.is_complete() {

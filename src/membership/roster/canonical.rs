@@ -80,11 +80,4 @@ impl Roster {
             ..self.clone()
         }
     }
-
-    /// Earlier name of [`Self::canonical`].
-    #[doc(hidden)]
-    #[must_use]
-    pub fn essence(&self) -> Self {
-        self.canonical()
-    }
 }

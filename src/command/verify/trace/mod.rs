@@ -62,7 +62,7 @@ fn line(record: &StringRecord) -> u64 {
 /// Returns the lines that are not empty, split by the separator that gives most of the first ones three fields.
 fn records(bytes: &[u8]) -> Result<Vec<StringRecord>> {
     let mut decoded = Vec::new();
-    quotum::server::record_reader::utf8(bytes)?.read_to_end(&mut decoded)?;
+    quotum::record_reader::utf8(bytes)?.read_to_end(&mut decoded)?;
     ensure!(!decoded.contains(&0), "it is not text. Save it as CSV");
     let text = String::from_utf8_lossy(&decoded).replace("\r\n", "\n").replace('\r', "\n");
 

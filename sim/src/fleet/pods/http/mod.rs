@@ -21,7 +21,7 @@ use std::sync::Arc;
 use quotum::cluster::Cluster;
 use quotum::config::{self, Config, Flags};
 use quotum::ledger::WindowKind;
-use quotum::server::pod::Serving;
+use quotum::server::lifecycle::Serving;
 use quotum::server::{Client, Pod};
 use quotum::stub::{Behaviour, Limit, Record, Stub};
 use quotum::{Builder, Clock, Limiter, Preset};

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use quotum::cluster::{Cluster, KeyRing};
 use quotum::config::{Flags, Source};
-use quotum::server::pod::Serving;
+use quotum::server::lifecycle::Serving;
 use quotum::server::{Client, Pod};
 use tokio::sync::mpsc;
 use tokio::time::Instant;

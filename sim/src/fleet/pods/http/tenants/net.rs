@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body::{Body, Frame};
-use quotum::server::listen::{Listener, Stream};
+use quotum::server::listener::{Listener, Stream};
 use quotum::{Clock, Timestamp};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, DuplexStream, ReadBuf};
 use tokio::sync::mpsc;

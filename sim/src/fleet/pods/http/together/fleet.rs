@@ -7,7 +7,7 @@ use quotum::Limiter;
 use quotum::cluster::{Cluster, KeyRing};
 use quotum::config::{Flags, Source};
 use quotum::ledger::MemoryLog;
-use quotum::server::pod::Serving;
+use quotum::server::lifecycle::Serving;
 use quotum::server::{Client, Pod};
 use tokio::sync::{mpsc, watch};
 
