@@ -64,7 +64,7 @@ impl ProblemLog {
     pub(crate) fn update(&mut self, blocked: Vec<Blocked>, now: Instant) {
         let (news, resolved) = self.changes(blocked, now);
 
-        for Blocked { who, why, resolve } in news {
+        for Blocked { who, why, resolve, .. } in news {
             match self.kind {
                 ProblemKind::Share if self.expected_until.is_some() => {
                     info!(
@@ -145,9 +145,10 @@ pub(crate) fn log_rejections(peer: &SilentPeer) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ledger::BlockedKind;
 
     fn blocked(who: &str, why: &str) -> Blocked {
-        Blocked { who: who.into(), why: why.into(), resolve: "do it".into() }
+        Blocked { kind: BlockedKind::Discovery, who: who.into(), why: why.into(), resolve: "do it".into() }
     }
 
     #[test]

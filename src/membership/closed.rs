@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::roster::{Blocked, FirstWindow};
+use super::roster::{Blocked, BlockedKind, FirstWindow};
 use crate::quota::{Mode, Quota, Timestamp};
 
 /// Returns for how long a new fleet can be without a share of a quota, if it then rejects requests for over a minute.
@@ -46,6 +46,7 @@ impl Closed {
         let later = if quota.slices().release_steps > 1 { ". After that, it gets only the later releases" } else { "" };
 
         Blocked {
+            kind: BlockedKind::ClosedWindow,
             who: limit.to_string(),
             why: format!(
                 "{limit} rejects every request for another {left}. No pod has a share of {quota}, because the fleet \

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::roster::Blocked;
+use super::roster::{Blocked, BlockedKind};
 use crate::quota::{Timestamp, Unit};
 
 /// How long the status lists a takeover.
@@ -112,6 +112,7 @@ fn describe(subject: &Subject, amounts: &Amounts) -> Blocked {
     };
 
     Blocked {
+        kind: BlockedKind::Takeover,
         who: limit.to_owned(),
         why: format!("this pod has taken over {} {unit} of {limit}, because {cause}", amounts.listed),
         resolve: resolve.to_owned(),

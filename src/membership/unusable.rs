@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::closed::hours_and_minutes;
-use super::roster::Blocked;
+use super::roster::{Blocked, BlockedKind};
 use crate::quota::{Quota, Timestamp};
 
 #[derive(Clone, Debug)]
@@ -63,7 +63,7 @@ impl Unusable {
         };
 
         let (why, resolve) = self.cause.describe(self.kind);
-        Blocked { who: limit.to_string(), why: format!("{what}. {why}"), resolve }
+        Blocked { kind: BlockedKind::UnusableQuota, who: limit.to_string(), why: format!("{what}. {why}"), resolve }
     }
 }
 

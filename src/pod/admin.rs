@@ -20,7 +20,7 @@ use super::settings;
 use super::sites::sites;
 use crate::cluster::{Cluster, ClusterStats};
 use crate::layer::parts::refusal;
-use crate::ledger::Blocked;
+use crate::ledger::BlockedKind;
 use crate::membership::unusable::Kind;
 use crate::poison::IgnorePoison;
 use crate::quota::split_name;
@@ -316,7 +316,7 @@ pub fn metrics(pod: &dyn AdminPod) -> String {
     let mut status = limiter.status();
     let reclaimed = limiter.with_ledger(|ledger, _| ledger.reclaimed());
     // A pod whose share is reclaimed must not raise the alert that it blocks the others.
-    status.blocked.retain(|block| !reclaimed.contains(&block.who) || block.why.starts_with(Blocked::NO_USAGE_SHARE));
+    status.blocked.retain(|block| !reclaimed.contains(&block.who) || block.kind == BlockedKind::NoBudgetShare);
     telemetry.reclaimed.set(reclaimed.len() as i64);
     *telemetry.takeovers.lock().ignore_poison() = takeovers(&limiter);
     telemetry.set_sites(sites(&limiter, &status));

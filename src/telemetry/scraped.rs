@@ -14,7 +14,7 @@ use super::learned::LearnedLimit;
 use super::reloads::ReloadStates;
 use crate::Status;
 use crate::layer::parts::is_paired_bucket;
-use crate::ledger::Blocked;
+use crate::ledger::BlockedKind;
 use crate::limiter::silent_peers::SilentPeer;
 
 /// Gossip traffic since startup on one channel: direct messages or chitchat.
@@ -278,7 +278,7 @@ pub(super) fn peers(registry: &mut Registry, status: &Status) {
     }
 
     // Blocks that affect only long windows have their own metric, in `budget_share`.
-    for block in status.blocked.iter().filter(|block| !block.why.starts_with(Blocked::NO_USAGE_SHARE)) {
+    for block in status.blocked.iter().filter(|block| block.kind != BlockedKind::NoBudgetShare) {
         blocked.get_or_create(&labels(&[("replica", &block.who)])).set(1);
     }
 }
@@ -304,7 +304,7 @@ pub(super) fn budget_share(registry: &mut Registry, status: &Status) {
         blocked.get_or_create(&labels(&[("peer_name", &peer.node)])).set(0);
     }
 
-    for block in status.blocked.iter().filter(|block| block.why.starts_with(Blocked::NO_USAGE_SHARE)) {
+    for block in status.blocked.iter().filter(|block| block.kind == BlockedKind::NoBudgetShare) {
         // `who` may be a silent peer's address, which is shown by name. This replica's own id names no peer.
         let name = match members.clone().find(|peer| !peer.reachable && peer.addr.to_string() == block.who) {
             Some(peer) => peer.node.as_str(),

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use super::budgets::AccountUsage;
 use super::callers::CallersStatus;
@@ -14,7 +14,7 @@ use super::issuers::IssuerStatus;
 use super::learned::LearnedLimit;
 use super::slots::{CallerSlotUsage, REASON, SlotUsage};
 use super::upstreams::FailingUpstream;
-use crate::ledger::{Blocked, Counters, LimitStatus, Overshoot, PeerStatus};
+use crate::ledger::{Blocked, BlockedKind, Counters, LimitStatus, Overshoot, PeerStatus};
 use crate::{Mode, SlotStatus, Status};
 
 /// The version. Optimised builds from a git checkout include the commit.
@@ -168,12 +168,20 @@ pub struct PodStatus {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Trouble {
+    /// The kind of problem. It is `None` for a hint, and if the pod sends no kind or one that this release lacks.
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "known_kind")]
+    pub kind: Option<BlockedKind>,
     /// A replica's id, an address, or a limit's id.
     pub who: String,
     /// A description of the problem.
     pub why: String,
     /// The command or change that resolves it.
     pub resolve: String,
+}
+
+fn known_kind<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<BlockedKind>, D::Error> {
+    let kind = serde_json::Value::deserialize(deserializer)?;
+    Ok(serde_json::from_value(kind).ok())
 }
 
 /// Another replica, as seen by this pod.
@@ -499,7 +507,7 @@ impl From<&Status> for PodStatus {
 
 impl From<&Blocked> for Trouble {
     fn from(block: &Blocked) -> Self {
-        Self { who: block.who.clone(), why: block.why.clone(), resolve: block.resolve.clone() }
+        Self { kind: Some(block.kind), who: block.who.clone(), why: block.why.clone(), resolve: block.resolve.clone() }
     }
 }
 

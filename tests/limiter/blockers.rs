@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use quotum::Quota;
 use quotum::ledger::{
-    Blocked, Directory, Gone, Ledger, MAX_MEMBERS, Member, Message, Note, OnSilence, ReplicaId, RosterMessage,
-    RosterNote, RosterSettings, Slot, Timestamp,
+    Blocked, BlockedKind, Directory, Gone, Ledger, MAX_MEMBERS, Member, Message, Note, OnSilence, ReplicaId,
+    RosterMessage, RosterNote, RosterSettings, Slot, Timestamp,
 };
 
 use crate::fleet::{Fleet, address};
@@ -45,6 +45,7 @@ fn unresponsive_listed_address_is_reported() {
     fleet.run(5);
     let silent = address(1).to_string();
     assert_blocked(&fleet, pod, &silent, "no replica has ever answered", &format!("quotum forget {silent}"));
+    assert_eq!(blocked(&fleet, pod)[0].kind, BlockedKind::UnansweredAddress);
     fleet.pods[pod].limiter.forget(&silent).unwrap();
     fleet.run(2);
     assert_eq!(blocked(&fleet, pod), []);
@@ -82,6 +83,7 @@ fn unreachable_peer_is_reported_until_confirmed_dead() {
     let shown = silent(&fleet);
     assert_eq!(shown.len(), 1, "{shown:?}");
     assert_eq!(shown[0].who, dead);
+    assert_eq!(shown[0].kind, BlockedKind::UnreachablePeer);
     assert!(shown[0].why.contains("has not been heard for 5 s"), "{shown:?}");
     assert!(shown[0].resolve.contains(&format!("quotum forget {dead}")), "{shown:?}");
     fleet.pods[0].limiter.forget(&dead).unwrap();
@@ -110,6 +112,11 @@ fn peer_with_another_gossip_key_is_reported_with_advice_not_to_forget_it() {
     assert_blocked(&fleet, stranger, &address(3).to_string(), "another key", "do not forget it");
     let silent = fleet.pods[0].limiter.status().silent;
     assert!(silent[0].why.contains("another key") && silent[0].resolve.contains("do not forget it"), "{silent:?}");
+
+    // `quotum forget` keeps a pod because of this kind.
+    let listed = blocked(&fleet, stranger).into_iter().find(|blocked| blocked.who == address(3).to_string());
+    assert_eq!(listed.unwrap().kind, BlockedKind::DroppedGossip);
+    assert_eq!(silent[0].kind, BlockedKind::DroppedGossip);
 }
 
 #[test]

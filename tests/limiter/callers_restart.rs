@@ -206,7 +206,7 @@ fn new_pods_admit_nothing_while_the_only_pod_with_the_usage_is_cut_off() {
     assert_eq!(pods.spend("key", "alice"), 0);
 
     let status = pods.limiter(0).status();
-    let problem = status.blocked.iter().find(|blocked| blocked.why.contains("no share of budgets")).unwrap();
+    let problem = status.blocked.iter().find(|blocked| blocked.kind == quotum::BlockedKind::NoBudgetShare).unwrap();
     assert_eq!(problem.who.parse().ok(), pods.limiter(2).status().addr, "the silent pod is named");
 
     pods.fleet.cut.clear();

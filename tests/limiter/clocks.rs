@@ -44,7 +44,7 @@ fn replica_with_a_skewed_clock_takes_no_share_and_reports_it() {
     fleet.run_until(START + MINUTE + 30_000);
     fleet.drain_all(1);
     let blocked = fleet.pods[2].limiter.status().blocked;
-    assert!(blocked.iter().any(|blocked| blocked.why.contains("clock")), "{blocked:?}");
+    assert!(blocked.iter().any(|blocked| blocked.kind == quotum::BlockedKind::ClockOffset), "{blocked:?}");
     assert_eq!(fleet.pods[2].used(START + MINUTE), 0);
     let skew = fleet.pods[0].limiter.status().peers.iter().filter_map(|peer| peer.skew_ms).max();
     assert!(skew.is_some_and(|skew| (4_900..5_100).contains(&skew)), "peers measure it: {skew:?}");

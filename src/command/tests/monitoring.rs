@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use quotum::layer::admission::metrics::Metrics;
-use quotum::ledger::{Blocked, Mismatch, PeerStatus};
+use quotum::ledger::{Mismatch, PeerStatus};
 use quotum::telemetry::{CallerFill, Class, ClassQuota, LearnedLimit, Telemetry, Traffic};
 use quotum::{Limiter, Quota};
 use serde_json::Value;
@@ -29,6 +29,7 @@ pub(crate) fn full_scrape() -> String {
     let quota = Quota::tokens(1_000).per_minute();
     let limiter = Limiter::builder().deployment("a", [quota]).max_parallel_requests("a", 4).build().unwrap();
     let _per_key = limiter.caller_slots("key", 2).unwrap();
+    limiter.with_ledger(|ledger, now| ledger.handle_no_listing("no DNS".into(), "repair it".into(), now));
     let mut status = limiter.status();
     let id = status.replica;
     status.peers.push(PeerStatus {
@@ -40,7 +41,6 @@ pub(crate) fn full_scrape() -> String {
         skew_ms: Some(-3),
         gone: None,
     });
-    status.blocked.push(Blocked { who: "b".into(), why: String::new(), resolve: String::new() });
     status.limits[0].mismatches.push(Mismatch { peer: id, theirs: quota });
     status.limits[0].refused.insert("exhausted", 1);
     let telemetry = Telemetry::new();

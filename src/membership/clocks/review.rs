@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::rule::{self, PeerClock, Support};
 use crate::membership::Fleet;
-use crate::membership::roster::Blocked;
+use crate::membership::roster::{Blocked, BlockedKind};
 use crate::message::ReplicaId;
 use crate::quota::EPSILON;
 
@@ -103,7 +103,8 @@ impl Fleet {
             let mut known = self.roster.peers().map(|(_, endpoint)| endpoint.addr).chain(self.roster.unresolved());
             if !known.any(|address| address == *addr) {
                 let why = "a pod at this address cannot join".into();
-                let mut problem = Blocked { who: addr.to_string(), why, resolve: String::new() };
+                let mut problem =
+                    Blocked { kind: BlockedKind::DroppedGossip, who: addr.to_string(), why, resolve: String::new() };
                 self.explain_skew(&mut problem, *addr);
                 problems.push(problem);
             }
@@ -136,6 +137,7 @@ fn ignored_step(id: ReplicaId, pod: &str, step_ms: i64) -> Blocked {
     };
 
     Blocked {
+        kind: BlockedKind::ClockJump,
         who: id.to_string(),
         why: format!(
             "the clock of {pod} has jumped {direction} by {} s. The pod ignores the jump and keeps its own time",

@@ -8,7 +8,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::report::{Blocked, ForgetError, Gone, Proof, RosterNote};
+use super::report::{Blocked, BlockedKind, ForgetError, Gone, Proof, RosterNote};
 use super::settings::{Directory, LostPods};
 use super::{Entry, Roster, safe_floor};
 use crate::message::{Member, ReplicaId};
@@ -213,6 +213,7 @@ impl Roster {
     /// it dead.
     pub(crate) fn fenced(&self, now: Timestamp) -> Option<Blocked> {
         self.is_fenced(now).then(|| Blocked {
+            kind: BlockedKind::Discovery,
             who: self.me.to_string(),
             why: format!(
                 "this pod is missing from DNS and cut off from its peers (no answer of the headless name and no peer \

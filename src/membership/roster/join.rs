@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::report::{Blocked, RosterNote};
+use super::report::{Blocked, BlockedKind, RosterNote};
 use super::settings::{Directory, FirstWindow, MAX_MEMBERS, OnSilence, RosterSettings};
 use super::watch::Watch;
 use super::{Placeholder, Roster, latest_plausible_ack, safe_floor, unopened_floor};
@@ -30,6 +30,7 @@ impl Roster {
     pub(crate) fn future_shares(&self, now: Timestamp) -> Option<Blocked> {
         let wait = self.first?.since(now);
         (wait > MAX_JOIN_DELAY).then(|| Blocked {
+            kind: BlockedKind::ClockJump,
             who: self.me.to_string(),
             why: format!(
                 "this pod's shares begin in {} s, because an earlier process took shares until then. Its clock was \
@@ -57,6 +58,7 @@ impl Roster {
             }
         } else if !self.has_looked() {
             blocked.push(Blocked {
+                kind: BlockedKind::Discovery,
                 who: self.endpoint.addr.to_string(),
                 why: "discovery has not yet given an answer that lists this pod, so it cannot join the fleet".into(),
                 resolve: "check that gossip.seeds (a headless Service or a list of addresses) includes this pod's \
@@ -68,6 +70,7 @@ impl Roster {
         // An address is occupied if a live replica is known there. The two are one pod, so it is not reported twice.
         for address in self.unresolved().filter(|address| !self.placeholders[address].is_occupied) {
             blocked.push(Blocked {
+                kind: BlockedKind::UnansweredAddress,
                 who: address.to_string(),
                 why: "discovery lists this address, but no replica has ever answered there".into(),
                 resolve: match self.settings.directory {
@@ -90,6 +93,7 @@ impl Roster {
             let waits = !self.has_joined() || self.given_up_ids.contains(id);
             if waits && entry.ack.is_none() && entry.gone.is_none() {
                 blocked.push(Blocked {
+                    kind: if entry.ack_too_far_ahead { BlockedKind::PeerClock } else { BlockedKind::UnreachablePeer },
                     who: id.to_string(),
                     why: if entry.ack_too_far_ahead {
                         format!(
@@ -116,6 +120,7 @@ impl Roster {
 
         for address in self.unlisted() {
             blocked.push(Blocked {
+                kind: BlockedKind::Discovery,
                 who: address.to_string(),
                 why: "a pod is running at this address, but the static list in gossip.seeds does not name it".into(),
                 resolve: format!("add {address} to gossip.seeds on every pod"),
@@ -124,6 +129,7 @@ impl Roster {
 
         if let Some(off_ms) = self.clock_off {
             blocked.push(Blocked {
+                kind: BlockedKind::ClockOffset,
                 who: self.me.to_string(),
                 why: format!(
                     "this pod's clock is {off_ms} ms off the median of its peers' clocks, so it takes no share \
@@ -135,6 +141,7 @@ impl Roster {
 
         if self.is_declared_gone() {
             blocked.push(Blocked {
+                kind: BlockedKind::DeclaredDead,
                 who: self.me.to_string(),
                 why: "the fleet has declared this pod dead, so it takes no further share of any limit".into(),
                 resolve: "restart this process. It will rejoin with a new replica id".into(),
@@ -143,6 +150,7 @@ impl Roster {
 
         if self.is_full() {
             blocked.push(Blocked {
+                kind: BlockedKind::RosterFull,
                 who: self.me.to_string(),
                 why: format!("the roster is full: it holds {MAX_MEMBERS} replicas, so no new pod can join"),
                 resolve: "if that many pods are running, split the fleet with gossip.cluster. Otherwise restart pods \

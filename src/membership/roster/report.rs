@@ -171,6 +171,8 @@ impl fmt::Display for Proof {
 /// A problem that keeps this replica from using its full share, and how to fix it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Blocked {
+    /// The kind of problem. Match on this, because the texts may change in any release.
+    pub kind: BlockedKind,
     /// The id of the replica concerned, or the address that has not replied.
     pub who: String,
     /// A description of the problem.
@@ -179,23 +181,58 @@ pub struct Blocked {
     pub resolve: String,
 }
 
+/// The kind of a [`Blocked`] problem.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "telemetry", derive(serde::Serialize, serde::Deserialize), serde(rename_all = "snake_case"))]
+#[non_exhaustive]
+pub enum BlockedKind {
+    /// Discovery fails, or its response lacks this pod, another running pod or a whole site.
+    Discovery,
+    /// Discovery lists an address at which no replica has ever replied.
+    UnansweredAddress,
+    /// A peer is unreachable, or has not replied to this replica's request to join.
+    UnreachablePeer,
+    /// A pod is running, but its gossip is dropped, for example because it has another key. Do not forget that pod.
+    DroppedGossip,
+    /// This replica receives its peers' gossip, but none of them receives its own.
+    OneWayGossip,
+    /// This replica's clock differs from the median of its peers' clocks.
+    ClockOffset,
+    /// A clock has jumped, on this pod or on a peer.
+    ClockJump,
+    /// A peer's replies are ignored, because its clock is too far ahead.
+    PeerClock,
+    /// The fleet has declared this replica dead.
+    DeclaredDead,
+    /// The member list has reached its maximum size.
+    RosterFull,
+    /// This replica has no share of budgets and of callers' long windows, because a pod is unreachable.
+    NoBudgetShare,
+    /// A limit rejects every request, because its window began before the fleet did.
+    #[doc(hidden)]
+    ClosedWindow,
+    /// A part of a long window's quota cannot be used, or a changed amount has to wait.
+    #[doc(hidden)]
+    UnusableQuota,
+    /// This replica has taken over quota.
+    #[doc(hidden)]
+    Takeover,
+}
+
 const UNAVAILABLE: &str = ", so its share of each limit is unavailable";
 
 /// The advice for a silent pod whose share the other pods use, in case it is only cut off.
 const IF_SERVING: &str = "if the pod still serves, the fleet can exceed its limits, so check UDP between the pods";
 
 impl Blocked {
-    /// The start of the reason in [`Blocked::no_usage_share`].
-    pub(crate) const NO_USAGE_SHARE: &str = "this pod has no share of budgets";
-
     /// Describes a missing share of the long windows. `target` is the silent pod as an argument of `quotum forget`.
     pub(crate) fn no_usage_share(who: String, pod: &str, target: &str) -> Self {
         Self {
+            kind: BlockedKind::NoBudgetShare,
             who,
             why: format!(
-                "{} and of per-caller windows longer than a minute, because {pod} is unreachable and may have usage \
-                 that the others lack. It can only borrow from pods that have a share",
-                Self::NO_USAGE_SHARE
+                "this pod has no share of budgets and of per-caller windows longer than a minute, because {pod} is \
+                 unreachable and may have usage that the others lack. It can only borrow from pods that have a share"
             ),
             resolve: format!(
                 "restore the network to the unreachable pod. If you are sure that it is dead, run quotum forget {target}"
@@ -231,6 +268,7 @@ impl Blocked {
         };
 
         Self {
+            kind: BlockedKind::UnreachablePeer,
             who: id.to_string(),
             why: format!("{} at {} {what}{UNAVAILABLE}", endpoint.node, endpoint.addr),
             resolve: format!(
@@ -294,6 +332,7 @@ impl Blocked {
     /// Describes one-way connectivity: this replica receives from its peers, but none of them receives from it.
     pub(crate) fn outgoing_lost(me: ReplicaId, endpoint: &Endpoint, peers: usize, unheard_for: Duration) -> Self {
         Self {
+            kind: BlockedKind::OneWayGossip,
             who: me.to_string(),
             why: format!(
                 "outgoing gossip is being lost: this pod hears {peers} peers, and none of them has heard it for {} s. \
@@ -307,6 +346,11 @@ impl Blocked {
     /// Extends the description of an unreachable peer to say that its gossip arrives but is dropped, for the reason
     /// `why`. Also replaces the advice to run `quotum forget`, because the peer is running and may spend its share.
     pub(crate) fn add_dropped_frames(&mut self, why: &str) {
+        // The other kinds do not describe the pod's silence itself, so they still apply.
+        if matches!(self.kind, BlockedKind::UnansweredAddress | BlockedKind::UnreachablePeer | BlockedKind::PeerClock) {
+            self.kind = BlockedKind::DroppedGossip;
+        }
+
         self.why = format!("{}. Gossip from that address arrives but is dropped: {why}", self.why);
         self.resolve = "use the same gossip key, cluster name and quotum release on both pods. A pod is running at \
             that address, so do not forget it (`quotum forget` is only for dead pods)"
@@ -321,6 +365,7 @@ impl Blocked {
     /// Describes a clock that has stepped backwards.
     pub(crate) fn clock_stepped_back(me: ReplicaId, behind: Duration) -> Self {
         Self {
+            kind: BlockedKind::ClockJump,
             who: me.to_string(),
             why: format!(
                 "this pod's clock has jumped back and is {} s behind the latest time it showed. The pod starts \
@@ -339,6 +384,7 @@ impl Blocked {
         let shown: Vec<String> = listed.iter().take(4).map(ToString::to_string).collect();
         let more = if listed.len() > shown.len() { ", ..." } else { "" };
         Self {
+            kind: BlockedKind::Discovery,
             who: own.to_string(),
             why: format!(
                 "discovery does not list this replica's own address; it lists {}: [{}{more}]",

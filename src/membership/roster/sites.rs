@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use super::names::{NameAnswer, Site};
-use super::report::Blocked;
+use super::report::{Blocked, BlockedKind};
 use super::settings::OnSilence;
 use super::{Entry, Roster};
 use crate::message::silence::{MAX_SUBJECTS, SilenceMessage, Subject};
@@ -167,6 +167,7 @@ impl Roster {
 
         let name = self.empty_name()?;
         Some(Blocked {
+            kind: BlockedKind::Discovery,
             who: self.endpoint.addr.to_string(),
             why: format!("this pod waits for {name} to list a pod, because that site may hold shares"),
             resolve: match self.settings.on_silence {

@@ -1,5 +1,6 @@
 //! `quotum forget`: declares one pod dead, or all that are unreachable.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use anyhow::{Context, bail};
@@ -8,9 +9,9 @@ use serde_json::{Value, json};
 
 use super::client::request;
 use super::output::print;
-use crate::ledger::ReplicaId;
+use crate::ledger::{BlockedKind, ReplicaId};
 use crate::pod::terminal;
-use crate::telemetry::{Peer, PodStatus};
+use crate::telemetry::{Peer, PodStatus, Trouble};
 
 /// A pod that was heard or started within this time is taken to be running.
 const RUNNING_MS: u64 = 5_000;
@@ -57,6 +58,7 @@ struct Unreachable<'a> {
     /// The replica id, or a listed address that has never answered.
     target: &'a str,
     name: String,
+    /// The reason why the pod may still be running.
     sign_of_life: Option<&'static str>,
 }
 
@@ -87,13 +89,23 @@ fn unreachable(status: &PodStatus) -> Vec<Unreachable<'_>> {
     // A pod that was never heard counts as silent since its own start or this pod's, whichever is later.
     let age = |started: u64| status.now_unix_ms.saturating_sub(started.max(status.started_unix_ms));
     let sign_of_life = |target: &str, silent_ms: u64| {
-        let mut problems = status.silent.iter().chain(&status.blocked).filter(|problem| problem.who == target);
-        if problems.any(|problem| problem.why.contains("arrives but is dropped")) {
+        let problems = status.silent.iter().chain(&status.blocked).filter(|problem| problem.who == target);
+        let kinds = Vec::from_iter(problems.map(|problem| problem.kind));
+
+        if kinds.contains(&Some(BlockedKind::DroppedGossip)) {
             Some("it is running, and its gossip is dropped. See `quotum status`")
         } else if status.heard_by_peers.iter().any(|id| id == target) {
             Some("another pod still hears it")
+        } else if silent_ms < RUNNING_MS {
+            Some("it has been silent for less than 5 s")
+        } else if kinds.contains(&None) {
+            // A problem of an unknown kind may mean that the pod is running.
+            Some(
+                "the status comes from another release of quotum, so this command cannot tell whether the pod is \
+                 running. Read `quotum status`. If the pod is dead, forget it by its id or address",
+            )
         } else {
-            (silent_ms < RUNNING_MS).then_some("it has been silent for less than 5 s")
+            None
         }
     };
 
@@ -104,15 +116,29 @@ fn unreachable(status: &PodStatus) -> Vec<Unreachable<'_>> {
         sign_of_life: sign_of_life(replica, staleness_ms.unwrap_or(age(*started_unix_ms))),
     });
 
-    let addresses = status.blocked.iter().filter(|problem| problem.why.contains("no replica has ever answered"));
-    let addresses = addresses.map(|problem| Unreachable {
-        target: &problem.who,
-        name: problem.who.clone(),
-        sign_of_life: sign_of_life(&problem.who, age(0)),
+    let unanswered = status.blocked.iter().filter(|problem| may_be_unanswered_address(status, problem));
+    let addresses = BTreeSet::from_iter(unanswered.map(|problem| problem.who.as_str()));
+    let addresses = addresses.into_iter().map(|address| Unreachable {
+        target: address,
+        name: address.to_owned(),
+        sign_of_life: sign_of_life(address, age(0)),
     });
 
     // Forgetting a replica can end the wait for its address too, so addresses come first.
     addresses.chain(peers).collect()
+}
+
+/// Returns whether a problem may be about an address at which no replica has ever answered.
+fn may_be_unanswered_address(status: &PodStatus, problem: &Trouble) -> bool {
+    match problem.kind {
+        Some(BlockedKind::UnansweredAddress) => true,
+        Some(BlockedKind::DroppedGossip) | None => {
+            let members = status.peers.iter().filter(|peer| peer.gone_from_unix_ms.is_none());
+            let mut known_addresses = members.map(|peer| &peer.addr).chain(&status.addr);
+            problem.who.parse::<SocketAddr>().is_ok() && !known_addresses.any(|address| *address == problem.who)
+        }
+        Some(_) => false,
+    }
 }
 
 #[cfg(test)]
@@ -159,11 +185,41 @@ mod tests {
                 {"replica": "behind a broken link", "staleness_ms": 9_000},
             ],
             "heard_by_peers": ["behind a broken link"],
-            "silent": [{"who": "other key", "why": "Gossip from that address arrives but is dropped"}],
-            "blocked": [{"who": "10.0.0.1:1", "why": "no replica has ever answered there"}, {"who": "10.0.0.2:1"}],
+            "silent": [{"who": "lost", "kind": "unreachable_peer"}, {"who": "other key", "kind": "dropped_gossip"}],
+            "blocked": [
+                {"who": "10.0.0.1:1", "kind": "unanswered_address"},
+                {"who": "10.0.0.1:1", "kind": "no_budget_share"},
+                {"who": "10.0.0.2:1", "kind": "discovery"},
+                {"who": "10.0.0.3:1", "kind": "dropped_gossip"},
+            ],
         });
         let status = serde_json::from_value(status).unwrap();
         let forgotten = unreachable(&status).into_iter().filter(|pod| pod.sign_of_life.is_none());
         assert_eq!(Vec::from_iter(forgotten.map(|pod| pod.target)), ["10.0.0.1:1", "lost", "never heard"]);
+    }
+
+    #[test]
+    fn a_pod_whose_problem_has_no_known_kind_is_listed_and_kept() {
+        let status = json!({
+            "now_unix_ms": 60_000,
+            "addr": "10.0.0.9:1",
+            "peers": [
+                {"node": "a", "replica": "no kind", "addr": "10.0.0.8:1", "staleness_ms": 9_000},
+                {"node": "b", "replica": "unknown kind", "staleness_ms": 9_000},
+            ],
+            "silent": [{"who": "no kind"}, {"who": "unknown kind", "kind": "of_a_later_release"}],
+            "blocked": [
+                {"who": "10.0.0.1:1", "why": "no replica has ever answered there"},
+                {"who": "10.0.0.1:1", "why": "this pod has no share of budgets"},
+                {"who": "10.0.0.8:1", "why": "this pod has no share of budgets"},
+                {"who": "10.0.0.9:1", "why": "discovery does not list this replica's own address"},
+            ],
+        });
+        let status = serde_json::from_value(status).unwrap();
+
+        let pods = unreachable(&status);
+        assert_eq!(Vec::from_iter(pods.iter().map(|pod| pod.target)), ["10.0.0.1:1", "no kind", "unknown kind"]);
+        assert!(pods.iter().all(|pod| pod.sign_of_life.is_some()));
+        assert!(named(&status, "a").is_err_and(|error| error.to_string().contains("by its id or address")));
     }
 }

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use self::names::title;
 use crate::Preset;
-use crate::ledger::{Blocked, FirstWindow};
+use crate::ledger::{BlockedKind, FirstWindow};
 use crate::pod::{settings, terminal};
 use crate::telemetry::{
     CallerUsage, CallersStatus, Class, ClassQuota, Excess, LearnedLimit, Limit, LimitUsage, Peer, PodStatus,
@@ -259,8 +259,12 @@ fn condition(status: &PodStatus) -> String {
         return "is shutting down".into();
     }
     if !status.ready {
-        if status.blocked.iter().any(|block| block.why.contains("off the median")) {
+        if status.blocked.iter().any(|block| block.kind == Some(BlockedKind::ClockOffset)) {
             return "is not ready: its clock differs from those of most other pods".into();
+        }
+        // A problem of an unknown kind may be the cause. It has its own line.
+        if status.blocked.iter().any(|block| block.kind.is_none()) {
+            return "is not ready".into();
         }
         return "is not ready: waiting for the first exchange with its peers".into();
     }
@@ -306,8 +310,9 @@ fn write_fleet_problems(status: &PodStatus, lines: &mut String) -> Result {
     }
 
     for block in &status.blocked {
-        // A pod whose share is reclaimed gets its own line below. It stays here if it blocks our share of budgets.
-        if status.reclaimed.contains(&block.who) && !block.why.starts_with(Blocked::NO_USAGE_SHARE) {
+        // A pod whose share is reclaimed gets its own line below. It stays here if it may block our share of budgets.
+        let may_block_budgets = matches!(block.kind, Some(BlockedKind::NoBudgetShare) | None);
+        if status.reclaimed.contains(&block.who) && !may_block_budgets {
             continue;
         }
 

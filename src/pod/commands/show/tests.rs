@@ -12,6 +12,34 @@ fn status_reports_duplicate_node_name() {
 }
 
 #[test]
+fn only_a_known_kind_of_problem_explains_why_a_pod_is_not_ready() {
+    let condition = |problem: Value| {
+        let status = serde_json::json!({"blocked": [problem]});
+        super::condition(&serde_json::from_value(status).unwrap())
+    };
+
+    assert!(condition(serde_json::json!({"kind": "clock_offset"})).contains("its clock differs"));
+    assert!(condition(serde_json::json!({"kind": "unanswered_address"})).contains("waiting for the first exchange"));
+    assert_eq!(condition(serde_json::json!({"kind": "of_a_later_release"})), "is not ready");
+    assert_eq!(condition(serde_json::json!({"why": "this pod's clock is 9000 ms off the median"})), "is not ready");
+}
+
+#[test]
+fn a_reclaimed_pod_is_shown_as_blocking_if_it_may_block_budgets() {
+    let status = serde_json::json!({"reclaimed": ["a"], "blocked": [
+        {"who": "a", "why": "silence", "kind": "unanswered_address"},
+        {"who": "a", "why": "budgets", "kind": "no_budget_share"},
+        {"who": "a", "why": "unknown kind", "kind": "of_a_later_release"},
+        {"who": "a", "why": "no kind"},
+    ]});
+    let lines = show(&serde_json::from_value(status).unwrap());
+
+    let blocking = Vec::from_iter(lines.lines().filter_map(|line| line.strip_prefix("blocked a: ")?.split(';').next()));
+    assert_eq!(blocking, ["budgets", "unknown kind", "no kind"], "{lines}");
+    assert!(lines.contains("reclaimed: a: silence"), "{lines}");
+}
+
+#[test]
 fn a_pod_that_takes_over_is_not_said_to_lack_a_share() {
     let is_just_ready = |preset: &str, lost_pods: &str| {
         let status =
