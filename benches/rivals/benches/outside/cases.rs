@@ -59,7 +59,7 @@ pub(crate) const LISTED: Kind = Kind {
 /// The fleet of the cases in which the preset would allow too much for a useful check, or does not apply.
 const WITHOUT_PRESET: Kind = Kind { has_preset: false, ..LISTED };
 
-pub(crate) const CASES: [Case; 14] = [
+pub(crate) const CASES: [Case; 13] = [
     Case {
         name: "strangers",
         kind: Kind { seeds: Seeds::Nowhere, ..LISTED },
