@@ -273,3 +273,11 @@ fn a_seal_of_version_1_opens_and_a_damaged_one_does_not() {
         assert_eq!([&damaged, &bytes[..at]].map(super::Seal::decode), [None, None]);
     }
 }
+
+#[test]
+fn the_seal_of_the_released_state_directory_opens() {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/contract/files/state-0.8.0/state");
+    let seal = super::Seal::read(&folder).unwrap();
+    assert_eq!(seal.log_bytes, fs::metadata(folder.join(NAME)).unwrap().len());
+    assert_eq!(seal.time, Timestamp::from_unix_ms(1_799_375_072_051));
+}

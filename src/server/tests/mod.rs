@@ -38,6 +38,7 @@ mod provisioned;
 mod queued;
 mod refusals;
 mod released_log;
+mod released_state;
 mod retry_times;
 mod routing;
 mod rules;
@@ -68,7 +69,7 @@ use super::admin::Admin;
 use super::auth::credentials::Credentials;
 use super::proxy::Proxy;
 use super::upstream::client::Client;
-use crate::config::{Bounds, Flags, Tokenizer, parse};
+use crate::config::{Bounds, Config, Flags, Tokenizer, parse};
 use crate::stub::{Behaviour, Stub};
 use crate::telemetry::Telemetry;
 
@@ -145,6 +146,10 @@ impl Bench {
         }
         let limiter = super::lifecycle::builder(&config.deployments).clock(clock);
         let limiter = config.state_dir.iter().fold(limiter, crate::Builder::state_dir).build().unwrap();
+        Self::with_limiter(stub, &config, extra, limiter)
+    }
+
+    fn with_limiter(stub: String, config: &Config, extra: Extra<'_>, limiter: Limiter) -> Self {
         let telemetry = Arc::new(Telemetry::new());
         let secrets: Vec<_> = extra.credentials.iter().map(|text| crate::config::Secret::new(*text)).collect();
         let credentials = Arc::new(Credentials::new(&secrets));
