@@ -26,12 +26,9 @@ const NON_ASCII_FACTOR: usize = 30;
 pub struct Prompts {
     sizes: Sizes,
     /// The part of the prompt that the provider's cache is unlikely to have.
-    #[serde(default)]
     new: NewSizes,
     /// Whether the request is known to have no `cache_control`.
-    #[serde(default)]
     lacks_cache_marker: bool,
-    #[serde(default)]
     pdfs: Pdfs,
     images: Images,
     /// The image token rule of the model that the caller named. All three bounds include images by this rule.
@@ -40,25 +37,19 @@ pub struct Prompts {
     o200k: Option<u64>,
     cl100k: Option<u64>,
     only_counted: bool,
-    /// Whether the upstream runs tools and adds their results to the prompt. Python workers of 0.2.0 do not send it.
-    #[serde(default)]
+    /// Whether the upstream runs tools and adds their results to the prompt.
     pub(in crate::layer) has_server_tools: bool,
     /// Whether the request asks for a stream, and does not run in the background.
-    #[serde(default)]
     pub(crate) is_stream: bool,
     /// Whether the request asks for a speed or a tier that the provider limits separately.
-    #[serde(default)]
     pub(crate) has_own_tier: bool,
     /// Whether the prompt's reservation will be replaced when its stream begins. Python settles only at the end.
     #[serde(skip)]
     pub(super) is_settled_early: bool,
     /// The number of inputs that must each fit the context window, or 0 if that is unknown.
-    #[serde(default)]
     inputs: u32,
-    #[serde(default)]
     context_window: Option<u64>,
     /// The context window that the request enables, if that is larger than the listed one.
-    #[serde(default)]
     pub(crate) extended_window: u64,
 }
 

@@ -1,7 +1,7 @@
 //! The differences between Linux and macOS: local sockets and information about processes.
 //!
-//! Linux keeps its own implementation, because released workers look for its abstract sockets, and because a container
-//! may have neither a writable directory nor `ps`. The tests run both on Linux.
+//! Linux keeps its own implementation, because workers of every version must meet at the same socket, and because a
+//! container may have neither a writable directory nor `ps`. The tests run both on Linux.
 
 #[cfg(target_os = "linux")]
 mod linux;

@@ -145,17 +145,20 @@ impl Shared {
             WorkerRequest::Reserve(request) => book.reserve(request, worker).await,
             WorkerRequest::Pay { request, payers } => book.reserve_for_callers(request, payers, worker).await,
             WorkerRequest::Room(request) => book.with_capacity_for(request).await,
-            WorkerRequest::Settle { id, end, unreserved, stopped, report } => {
-                if let Some(report) = report {
-                    report.record(&self.telemetry);
-                }
-                if let Some(usage) = unreserved {
-                    book.charge(&usage);
-                }
-                match stopped {
-                    Some(stream) => book.settle_stopped(id, stream),
-                    None => book.settle(id, end),
-                }
+            WorkerRequest::Settle { id, end } => {
+                book.settle(id, end);
+                Reply::Done
+            }
+            WorkerRequest::SettleStopped { id, stream } => {
+                book.settle_stopped(id, stream);
+                Reply::Done
+            }
+            WorkerRequest::Charge(usage) => {
+                book.charge(&usage);
+                Reply::Done
+            }
+            WorkerRequest::Report(report) => {
+                report.record(&self.telemetry);
                 Reply::Done
             }
             // Only a client from `Limiter.wrap` sends a status. LiteLLM sends none.

@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::admin::{self, Owner};
 use super::book::Book;
+use super::greeting::{self, Peer};
 use super::message::{Call, RETRY_DELAY, Reply, WorkerRequest};
 use super::scratch::{Scratch, Worker};
 use super::shared::{ERROR_RETRY_DELAY, Failure, LEFT, OWNER_TIMEOUT, Role, Shared};
@@ -28,6 +29,9 @@ use crate::{background, platform, settings};
 /// How long a busy gossip port is assumed to be held by a worker that is still exiting. After that, it is reported as
 /// an error.
 const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long a connecting worker waits for each of the owner's first replies.
+const CONNECT_TIMEOUT: Duration = OWNER_TIMEOUT.saturating_mul(4);
 
 /// How long leaving the fleet may delay process exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -188,7 +192,7 @@ impl Shared {
 
         // When taking over from another worker without saved state, there is no record of how much quota that worker
         // spent. A takeover accepts that such usage is spent again.
-        let is_unknown = history.was_guest && state_dir.is_none() && !self.takes_over();
+        let is_unknown = history.has_met_owner && state_dir.is_none() && !self.takes_over();
 
         // If the port is busy, `admin::serve` retries and reports it.
         let admin_port = match self.settings.admin {
@@ -204,7 +208,7 @@ impl Shared {
 
         if self.settings.is_alone() {
             alone::apply_first_window(&book.limiter(), self.settings.config.first_window);
-            if !history.was_guest {
+            if !history.has_met_owner {
                 // `Limiter.join` logs which processes on this machine share its limits.
                 if self.direct.is_some() {
                     alone::warn_if_replicated();
@@ -244,7 +248,7 @@ impl Shared {
             })?;
         }
 
-        if history.was_guest {
+        if history.has_met_owner {
             book.slot_table().expect_reclaims();
         }
         let stopped = async {
@@ -299,7 +303,7 @@ impl Shared {
             stream.set_nonblocking(true)?;
             UnixStream::from_std(stream)
         });
-        let stream = stream.map_err(|error| {
+        let mut stream = stream.map_err(|error| {
             RoleError::Transient(format!("cannot connect to the worker that runs the limiter: {error}"))
         })?;
 
@@ -309,21 +313,30 @@ impl Shared {
             return Err(RoleError::Persistent(Failure::System(why.to_owned())));
         }
 
+        let not_responding = || RoleError::Transient("the worker that runs the limiter is not responding".to_owned());
+        match self.until_stopped(timeout(CONNECT_TIMEOUT, greeting::greet_owner(&mut stream))).await {
+            None => return Ok(()),
+            Some(Ok(Ok(Peer::SameVersion))) => {}
+            Some(Ok(Ok(Peer::OtherVersion(mismatch)))) => {
+                history.has_met_owner = true;
+                return Err(RoleError::Persistent(Failure::Setting(mismatch.message)));
+            }
+            Some(_) => return Err(not_responding()),
+        }
+
         let (link, gone) = link::open(stream);
         let declare = match &self.direct {
             Some(limits) => WorkerRequest::Direct(Call::Declare(lock(limits).clone())),
             None => WorkerRequest::Declare(self.declared()),
         };
-        match self.until_stopped(timeout(OWNER_TIMEOUT * 4, link.request(declare))).await {
+        match self.until_stopped(timeout(CONNECT_TIMEOUT, link.request(declare))).await {
             None => return Ok(()),
             Some(Ok(Some(Reply::Done))) => {}
             Some(Ok(Some(Reply::Wrong(why)))) => return Err(RoleError::Persistent(Failure::Setting(why))),
-            Some(_) => {
-                return Err(RoleError::Transient("the worker that runs the limiter is not responding".to_owned()));
-            }
+            Some(_) => return Err(not_responding()),
         }
 
-        *history = History { was_guest: true, blocked_since: None };
+        *history = History { has_met_owner: true, blocked_since: None };
         self.set_role(Role::Guest(link.clone()));
         if self.until_stopped(gone).await.is_none() {
             // Flush before leaving: requests are handled in order, so a reply to this one shows that all earlier
@@ -338,8 +351,8 @@ impl Shared {
 /// The results of this worker's earlier attempts to run the pod's limiter or connect to it.
 #[derive(Debug, Default)]
 struct History {
-    /// Whether this worker has been connected to an owner. If it becomes the owner, it then succeeds that one.
-    was_guest: bool,
+    /// Whether this worker has met an owner of any version. If it becomes the owner, it then succeeds that one.
+    has_met_owner: bool,
     /// When this worker first failed to open the gossip port or the state directory.
     blocked_since: Option<Instant>,
 }

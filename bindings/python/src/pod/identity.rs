@@ -1,6 +1,7 @@
 //! The rules for which processes share the limits of a Python `Limiter` (docs/decisions/0050).
 //!
-//! Invariant: workers with the same settings and parent compute the same identity in every release.
+//! Invariant: workers with the same settings and parent compute the same identity in every release. Otherwise two
+//! versions would not meet, and each would admit the whole limit.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;

@@ -1,7 +1,7 @@
 //! The server side of the pod's Unix socket, run by the owner (the worker that runs the pod's limiter).
 //!
-//! Invariants: only processes of the same user are accepted. When a worker disconnects, its open reservations stay
-//! charged and its slots are released.
+//! Invariants: only processes of the same user and version are accepted. When a worker disconnects, its open
+//! reservations stay charged and its slots are released.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,10 +14,12 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
 use super::book::Book;
+use super::greeting::{self, Peer};
 use super::message::Call;
 use super::message::RETRY_DELAY;
 use super::message::{Numbered, Reply, WorkerRequest};
 use super::shared::Shared;
+use crate::poison::IgnorePoison;
 
 /// Maximum number of unwritten replies per worker. A full queue applies backpressure to its requests.
 const MAX_QUEUED_REPLIES: usize = 1_024;
@@ -43,12 +45,34 @@ pub(super) async fn serve(listener: &UnixListener, shared: Arc<Shared>, book: Ar
         // A `JoinSet` keeps finished tasks until they are joined.
         while connections.try_join_next().is_some() {}
         if is_same_user(&stream) {
-            let (reader, writer) = stream.into_split();
-            let (replies, unwritten) = mpsc::channel(MAX_QUEUED_REPLIES);
-            connections.spawn(write(writer, unwritten));
-            connections.spawn(read_requests(reader, shared.clone(), book.clone(), worker, replies));
+            connections.spawn(serve_worker(stream, shared.clone(), book.clone(), worker));
         }
     }
+}
+
+/// Serves one worker, unless it has another version.
+async fn serve_worker(mut stream: UnixStream, shared: Arc<Shared>, book: Arc<Book>, worker: u64) {
+    match greeting::greet_worker(&mut stream).await {
+        Ok(Peer::SameVersion) => {}
+        Ok(Peer::OtherVersion(mismatch)) => {
+            // A rejected worker may try again every second.
+            let is_new = shared.rejected_versions.lock().ignore_poison().insert(mismatch.version);
+            if is_new {
+                eprintln!("quotum: {}", mismatch.message);
+            }
+            return;
+        }
+        Err(_) => return,
+    }
+
+    let (reader, writer) = stream.into_split();
+    let (replies, unwritten) = mpsc::channel(MAX_QUEUED_REPLIES);
+    // A `JoinSet` stops its task when it is dropped.
+    let mut writing = JoinSet::new();
+    writing.spawn(write(writer, unwritten));
+
+    read_requests(reader, shared, book, worker, replies).await;
+    writing.join_next().await;
 }
 
 /// Handles one worker's requests until it disconnects. Its reservations then stay charged, and its slots are released.
@@ -71,8 +95,7 @@ async fn read_requests(
             cancels.remove(&number);
         }
 
-        // An unparsable message comes from another version. Disconnect, so that the worker does not assume it was
-        // handled.
+        // Disconnect at an unparsable message, so that the worker does not assume it was handled.
         let Ok(Numbered { number, body }) = serde_json::from_str::<Numbered<WorkerRequest>>(&line) else { break };
         if matches!(body, WorkerRequest::Cancel) {
             cancels.remove(&number);

@@ -168,9 +168,7 @@ impl Drop for Remote {
         let Self { id, end, .. } = *self;
         match self.member.shared.role() {
             Role::Owner(book) => book.settle(id, end),
-            Role::Guest(link) => {
-                link.send(WorkerRequest::Settle { id, end, unreserved: None, stopped: None, report: None })
-            }
+            Role::Guest(link) => link.send(WorkerRequest::Settle { id, end }),
             // The worker that ran the limiter is gone, so the reservation stays charged.
             Role::Disconnected(_) => {}
         }

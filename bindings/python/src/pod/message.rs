@@ -1,6 +1,8 @@
 //! The protocol between a pod's workers and the owner (the worker that runs its limiter): one JSON object per line.
 //!
 //! Invariant: the owner's own requests use the same messages as those that arrive over the socket.
+//!
+//! Both ends have the same version, which `greeting` checks, so a message needs no fallback for another one.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,29 +17,26 @@ use serde_json::Value;
 use super::report::Report;
 use crate::quota::{Amount, Quota, Standing, USD};
 
+/// The revision of the messages, which distinguishes builds with the same package version. Raise it when a message or
+/// one of the library's types in it changes.
+pub(super) const FORMAT: u32 = 2;
+
 /// The unit of a limit on requests in flight, as rejections report it.
 const PARALLEL_REQUESTS: &str = "parallel_requests";
 
-/// A deployment and its limits, as configured in LiteLLM.
+/// A deployment and its limits, as configured in LiteLLM. The callback's JSON omits the fields that are not set.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Declared {
     pub(crate) id: String,
     /// Tokens per minute. In this and the following limits, `None` means unlimited.
-    #[serde(default)]
     pub(crate) tpm: Option<u64>,
-    #[serde(default)]
     pub(crate) rpm: Option<u64>,
-    #[serde(default)]
     pub(crate) itpm: Option<u64>,
-    #[serde(default)]
     pub(crate) otpm: Option<u64>,
     /// Tokens per day.
-    #[serde(default)]
     pub(crate) tpd: Option<u64>,
-    #[serde(default)]
     pub(crate) rpd: Option<u64>,
     /// The fleet-wide limit on requests in flight, from whichever setting applies.
-    #[serde(default)]
     pub(crate) max_parallel_requests: Option<u32>,
     /// When a day begins, in seconds after midnight UTC.
     #[serde(default)]
@@ -52,7 +51,6 @@ pub(crate) struct Declared {
     #[serde(default)]
     pub(crate) model_ids: Vec<String>,
     /// Advice about its settings, for the status.
-    #[serde(default)]
     pub(crate) hint: Option<Trouble>,
     /// Whether any deployment that shares this limit also enforces its per-minute quotas as token buckets, as is done
     /// for Azure. If so, all of them must. `declared::parse` sets it.
@@ -103,39 +101,29 @@ pub(crate) struct Request {
     /// Candidate deployments in priority levels. A level is tried only if all earlier levels are out of capacity.
     pub(crate) levels: Vec<Vec<String>>,
     /// The model in the request's body, or empty if that is unknown.
-    #[serde(default)]
     pub(crate) model: String,
     pub(crate) prompts: Prompts,
     /// The request's `max_tokens` per choice, if set.
     pub(crate) cap: Option<u64>,
     pub(crate) choices: u64,
     /// The caller's class, if known.
-    #[serde(default)]
     pub(crate) class: Option<String>,
     /// Identifies the caller within its class.
-    #[serde(default)]
     pub(crate) caller: Option<String>,
     /// Whether to queue for refunds from in-flight requests if no deployment has capacity.
-    #[serde(default)]
     pub(crate) waits: bool,
     /// How long the request has been queued before. It keeps its deadline and its place.
-    #[serde(default)]
     pub(crate) waited: Duration,
     /// How long it has also waited for its caller's refunds, which counts only against `burst_wait`.
-    #[serde(default)]
     pub(crate) waited_for_caller: Duration,
     /// The `wait` and `burst_wait` of those deployments that set one, but have no limits and so are not declared.
-    #[serde(default)]
     pub(crate) undeclared_waits: BTreeMap<String, Value>,
     /// The `model` and the `terms`, as in [`Declared`], of the deployments without limits. They size a caller's
-    /// reservation. Workers up to 0.4.0 do not send them.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    /// reservation.
     pub(crate) undeclared: BTreeMap<String, (String, Value)>,
     /// The id of the request's reservation in its caller's limits, which is released while the request is queued.
-    #[serde(default)]
     pub(crate) paid: Option<u64>,
     /// Whether a lack of capacity is answered with an empty [`Reply::Room`], which does not count as a rejection.
-    #[serde(default)]
     pub(crate) is_probe: bool,
 }
 
@@ -148,18 +136,14 @@ pub(crate) struct Payer {
     pub(crate) values: Vec<String>,
     /// The name under which operators see this caller.
     pub(crate) shown: String,
-    #[serde(default)]
     pub(crate) tpm: Option<u64>,
-    #[serde(default)]
     pub(crate) rpm: Option<u64>,
     /// The length of the window in seconds, if it is not a minute.
-    #[serde(default)]
     pub(crate) seconds: Option<u64>,
     /// Whether `tpm` counts input tokens, output tokens or both. It is the same for all callers of one reservation.
     #[serde(default)]
     pub(crate) counts: Counts,
     /// The usual output that the request's key or team declares.
-    #[serde(default)]
     pub(crate) output: Option<u64>,
 }
 
@@ -227,22 +211,21 @@ pub(crate) enum WorkerRequest {
     Settle {
         id: u64,
         end: End,
-        /// Usage without a reservation. It is a field, because an owner of 0.2.0 disconnects at an unknown request.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        unreserved: Option<Unreserved>,
-        /// Replaces `end` for a caller's reservation. Owners up to 0.4.0 ignore it.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        stopped: Option<StoppedStream>,
-        /// An event for the metrics. Owners up to 0.7.0 ignore it.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        report: Option<Report>,
     },
+    /// Settles a caller's reservation for a stream that has ended early.
+    SettleStopped {
+        id: u64,
+        stream: StoppedStream,
+    },
+    /// Charges usage that had no reservation.
+    Charge(Unreserved),
+    /// Records an event in the metrics.
+    Report(Report),
     /// Reports that a request is being sent too late for the window in which it was reserved, so that the reservation
     /// is moved to the current one.
     Late {
         id: u64,
-        /// The request's reservations in its caller's limits. Owners up to 0.7.0 ignore them.
-        #[serde(default)]
+        /// The request's reservations in its caller's limits.
         paid: Vec<u64>,
     },
     /// Reports a response's rate limit headers. `refusal` is the error text if the provider rate-limited the request.
@@ -251,7 +234,6 @@ pub(crate) enum WorkerRequest {
         headers: BTreeMap<String, String>,
         refusal: Option<String>,
         /// Set only for a client from `Limiter.wrap`, which also obeys the response's delay.
-        #[serde(default)]
         status: Option<u16>,
     },
     /// Acquires a slot by itself. `wait` overrides how long the request may queue.
@@ -320,7 +302,7 @@ impl Reply {
     pub(crate) fn refund_request(&self) -> Option<WorkerRequest> {
         match *self {
             Self::Granted { id, .. } | Self::Paid { id } | Self::Reserved { id, .. } if id != 0 => {
-                Some(WorkerRequest::Settle { id, end: End::Refund, unreserved: None, stopped: None, report: None })
+                Some(WorkerRequest::Settle { id, end: End::Refund })
             }
             _ => None,
         }
@@ -482,7 +464,6 @@ pub(crate) struct Limits {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Deployment {
     pub(crate) quotas: Vec<Quota>,
-    #[serde(default)]
     pub(crate) max_parallel_requests: Option<u32>,
     pub(crate) mode: Mode,
     pub(crate) wait: Duration,
@@ -490,10 +471,9 @@ pub(crate) struct Deployment {
     /// The weight of each class of callers that shares this deployment's limit.
     pub(crate) classes: BTreeMap<String, u32>,
     /// The guaranteed shares of classes, in percent.
-    #[serde(default)]
     pub(crate) guarantees: BTreeMap<String, f64>,
-    /// Left out if it is not set, because these fields identify a pod in every release.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    /// Left out if it is not set, because this type's JSON is part of a pod's identity, which must not change.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) provider: Option<String>,
 }
 
@@ -502,7 +482,6 @@ pub(crate) struct Deployment {
 pub(crate) struct Template {
     pub(crate) each: String,
     pub(crate) quotas: Vec<Quota>,
-    #[serde(default)]
     pub(crate) max_parallel_requests: Option<u32>,
     pub(crate) at_most: Option<usize>,
 }
@@ -552,10 +531,8 @@ pub(crate) struct Estimate {
     pub(crate) reserve: Reserve,
     pub(crate) tokenizer: Tokenizer,
     pub(crate) request: Request,
-    #[serde(default)]
     pub(crate) provider: Option<String>,
     /// The request's model, on which a provider's weights may depend.
-    #[serde(default)]
     pub(crate) model: String,
 }
 

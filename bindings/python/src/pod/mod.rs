@@ -17,6 +17,7 @@ pub(crate) mod direct;
 mod dispatch;
 pub(crate) mod election;
 pub(crate) mod feedback;
+mod greeting;
 pub(crate) mod identity;
 mod json;
 pub(crate) mod lease;

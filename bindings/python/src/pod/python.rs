@@ -317,16 +317,7 @@ impl Pod {
 
         match self.shared.role() {
             Role::Owner(book) => book.charge(&usage),
-            Role::Guest(link) => {
-                // No reservation has id 0, so the owner only charges `unreserved`.
-                link.send(WorkerRequest::Settle {
-                    id: 0,
-                    end: End::Keep,
-                    unreserved: Some(usage),
-                    stopped: None,
-                    report: None,
-                })
-            }
+            Role::Guest(link) => link.send(WorkerRequest::Charge(usage)),
             Role::Disconnected(why) => tracing::warn!("{} tokens were not charged: {why}", tokens[3]),
         }
         Ok(())
@@ -339,10 +330,7 @@ impl Pod {
 
         match self.shared.role() {
             Role::Owner(_) => report.record(&self.shared.telemetry),
-            Role::Guest(link) => {
-                let report = Some(report);
-                link.send(WorkerRequest::Settle { id: 0, end: End::Keep, unreserved: None, stopped: None, report });
-            }
+            Role::Guest(link) => link.send(WorkerRequest::Report(report)),
             Role::Disconnected(_) => {}
         }
         Ok(())
@@ -378,12 +366,9 @@ impl Pod {
     /// Settles a caller's reservation for a stream that has ended early. `prompt` must be a report, never a guess.
     fn stopped(&self, id: u64, text_bytes: u64, prompt: Option<u64>) {
         let stream = StoppedStream { text_bytes, prompt };
-        let end = End::Outcome(Outcome::Unreported);
         match self.shared.role() {
             Role::Owner(book) => book.settle_stopped(id, stream),
-            Role::Guest(link) => {
-                link.send(WorkerRequest::Settle { id, end, unreserved: None, stopped: Some(stream), report: None })
-            }
+            Role::Guest(link) => link.send(WorkerRequest::SettleStopped { id, stream }),
             Role::Disconnected(_) => {}
         }
     }
@@ -537,13 +522,7 @@ where
 fn settle(shared: &Shared, id: u64, outcome: Outcome) {
     match shared.role() {
         Role::Owner(book) => book.settle(id, End::Outcome(outcome)),
-        Role::Guest(link) => link.send(WorkerRequest::Settle {
-            id,
-            end: End::Outcome(outcome),
-            unreserved: None,
-            stopped: None,
-            report: None,
-        }),
+        Role::Guest(link) => link.send(WorkerRequest::Settle { id, end: End::Outcome(outcome) }),
         // The worker that ran the limiter is gone, so the reservation stays charged.
         Role::Disconnected(_) => {}
     }

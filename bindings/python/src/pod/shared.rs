@@ -1,6 +1,6 @@
 //! A worker's state and its role in its pod.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -53,6 +53,8 @@ pub(super) struct Shared {
     pub(super) telemetry: Arc<Telemetry>,
     /// The number of other workers connected to this one, if this one runs the limiter.
     pub(super) workers: AtomicUsize,
+    /// The versions of the workers that this one has rejected and logged as the owner.
+    pub(super) rejected_versions: Mutex<BTreeSet<String>>,
     /// The result of this worker's first attempt to run the pod's limiter or connect to it. `join()` waits for it.
     pub(super) first: watch::Sender<Option<Result<(), Failure>>>,
     /// Set to make this worker leave its pod. The value is how long leaving may take.
@@ -73,6 +75,7 @@ impl Shared {
             cluster: Mutex::default(),
             telemetry: Arc::default(),
             workers: AtomicUsize::new(0),
+            rejected_versions: Mutex::default(),
             first: watch::Sender::new(None),
             stop: watch::Sender::new(None),
             left: watch::Sender::new(None),

@@ -30,7 +30,6 @@ pub(in crate::layer) struct Pdfs {
     /// Their page objects, on which the upper bound rests.
     pub(in crate::layer) pages: u64,
     /// The page objects beyond the number that the page trees claim. Estimates leave them out.
-    #[serde(default)]
     pub(in crate::layer) unused_pages: u64,
     /// The length of their base64.
     pub(in crate::layer) bytes: u64,
