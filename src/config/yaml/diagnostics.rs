@@ -236,12 +236,5 @@ pub(in crate::config) fn fields_of<T: DeserializeOwned>() -> &'static [&'static 
 
 /// Returns whether two names differ by at most one substituted, missing or extra letter.
 pub(in crate::config) fn is_similar(one: &str, other: &str) -> bool {
-    let (short, long) = if one.len() <= other.len() { (one, other) } else { (other, one) };
-    let same = short.bytes().zip(long.bytes()).take_while(|(one, other)| one == other).count();
-    short.len() > 2
-        && match long.len() - short.len() {
-            0 => short.bytes().skip(same + 1).eq(long.bytes().skip(same + 1)),
-            1 => short.bytes().skip(same).eq(long.bytes().skip(same + 1)),
-            _ => false,
-        }
+    one.len().min(other.len()) > 2 && strsim::levenshtein(one, other) <= 1
 }
