@@ -56,11 +56,9 @@ pub fn read(path: &Path) -> Result<Vec<u8>, FileError> {
 /// # Errors
 /// If the bytes are not UTF-8.
 pub fn text(path: &Path, bytes: Vec<u8>) -> Result<String, FileError> {
-    let is_wide = bytes.starts_with(&[0xff, 0xfe])
-        || bytes.starts_with(&[0xfe, 0xff])
-        || bytes.iter().take(4).any(|byte| *byte == 0);
-    if is_wide {
-        return Err(FileError::unusable(path, "is in UTF-16; save it as UTF-8"));
+    // In UTF-16, every ASCII character has a zero byte. Without a byte order mark, such text is also valid UTF-8.
+    if bytes.contains(&0) {
+        return Err(FileError::unusable(path, "is in UTF-16 or binary; save it as UTF-8"));
     }
 
     let text = String::from_utf8(bytes).map_err(|error| {

@@ -274,6 +274,24 @@ fn files_accepted_by_envoy_ratelimit_are_accepted() {
 }
 
 #[test]
+fn utf16_rule_file_is_read_or_its_encoding_is_named() {
+    let text = format!("\u{feff}{}", domain("a", 1).replace('\n', "\r\n"));
+    let folder = Folder::new();
+    for unit in [u16::to_le_bytes, u16::to_be_bytes] {
+        let wide: Vec<u8> = text.encode_utf16().flat_map(unit).collect();
+        for (bytes, code, message) in [
+            (&wide[..], 0, "domain a: 1 limit"),
+            (&wide[2..], 64, "is in UTF-16 or binary; save it as UTF-8"),
+            (&wide[..wide.len() - 1], 64, "is not valid UTF-16"),
+        ] {
+            folder.replace("rules/a.yaml", bytes);
+            let (exit, printed) = combined_output(&mut folder.quotum(&["check-config", "rules"]));
+            assert!(exit == code && printed.contains(message), "{message}: {printed}");
+        }
+    }
+}
+
+#[test]
 fn check_config_detects_the_kind_of_file() {
     let folder = Folder::new();
     folder.replace("rules/a.yaml", domain("a", 1));

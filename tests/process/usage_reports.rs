@@ -123,6 +123,20 @@ fn request_with_a_fallback_counts_for_each_deployment_and_once_in_the_total() {
 }
 
 #[test]
+fn records_of_the_released_pod_are_read() {
+    assert_eq!(
+        csv(include_str!("../contract/files/state-0.8.0/records.jsonl"), &["--by", "model"], 9),
+        [
+            "jobs,1,0,21,0,0,400,421,0.004000",
+            "m,4,0,12,0,0,400,412,0.004000",
+            "daily,2,0,6,0,0,200,206,0.002000",
+            "paid,2,0,6,0,0,200,206,0.002000",
+            "TOTAL,9,0,45,0,0,1200,1245,0.012000",
+        ]
+    );
+}
+
+#[test]
 fn records_of_version_1_are_read() {
     assert_eq!(
         csv(include_str!("records/version-1.jsonl"), &["--by", "team,key_name,fallback"], 13),
@@ -197,9 +211,18 @@ fn collected_logs_give_the_same_report_as_the_plain_records() {
         ("BOM and CRLF", windows.clone().into_bytes()),
         ("UTF-16LE", utf16(&windows, u16::to_le_bytes)),
         ("UTF-16BE", utf16(&windows, u16::to_be_bytes)),
-        ("UTF-16 without a BOM", utf16(&plain, u16::to_le_bytes)),
     ] {
         assert_eq!(csv(input, &["--by", "team"], 11), expected, "{form}");
+    }
+}
+
+#[test]
+fn utf16_without_a_byte_order_mark_is_rejected() {
+    for unit in [u16::to_le_bytes, u16::to_be_bytes] {
+        let input: Vec<u8> = record("a-1-1", json!({})).encode_utf16().flat_map(unit).collect();
+        let output = usage(input, &["-"]);
+        assert!(output.code == 1 && output.out.is_empty(), "{output:?}");
+        assert!(output.err.contains("UTF-16 without a byte order mark. Save it as UTF-8"), "{output:?}");
     }
 }
 

@@ -5,6 +5,7 @@
 
 use std::path::Path;
 
+use encoding_rs::{Encoding, UTF_8};
 use serde_json::{Map, Value};
 use serde_saphyr::{DuplicateKeyPolicy, Location, NonFiniteFloatPolicy, Spanned};
 
@@ -80,22 +81,18 @@ fn problem(place: String, field: &str, message: impl Into<String>) -> Problem {
 
 /// Returns the text of a file in UTF-8, or in UTF-16 with a byte order mark.
 pub(in crate::config) fn decode(path: &Path, bytes: Vec<u8>) -> Result<String, String> {
-    let unit = match bytes[..] {
-        [0xff, 0xfe, ..] => u16::from_le_bytes,
-        [0xfe, 0xff, ..] => u16::from_be_bytes,
-        _ => {
-            if bytes.contains(&0) {
-                return Err("is binary, or UTF-16 without a byte order mark".into());
-            }
-            return secret_files::text(path, bytes).map_err(|error| match error {
-                FileError::Unusable(_, why) => why,
-                other => other.to_string(),
-            });
+    let utf8 = match Encoding::for_bom(&bytes) {
+        Some((utf16, _)) if utf16 != UTF_8 => {
+            let text = utf16.decode_without_bom_handling_and_without_replacement(&bytes);
+            text.ok_or("is not valid UTF-16. Save it as UTF-8")?.into_owned().into_bytes()
         }
+        _ => bytes,
     };
 
-    let units: Vec<u16> = bytes[2..].as_chunks().0.iter().map(|pair| unit(*pair)).collect();
-    String::from_utf16(&units).map_err(|_| "is not valid UTF-16. Save it as UTF-8".into())
+    secret_files::text(path, utf8).map_err(|error| match error {
+        FileError::Unusable(_, why) => why,
+        other => other.to_string(),
+    })
 }
 
 /// Returns the first YAML document that is not empty, with its line numbers unchanged, and the line of the next one.

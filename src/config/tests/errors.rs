@@ -215,11 +215,14 @@ fn wrong_encoding_is_explained() {
     };
     let text = one_deployment("");
     let wide: Vec<u8> = "\u{feff}a: 1".encode_utf16().flat_map(u16::to_le_bytes).collect();
-    let results = [message(format!("\u{feff}{text}").as_bytes()), message(&wide), message(b"a: 1\n# caf\xe9\n")];
+    let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
+    let results = [windows.as_bytes(), &wide, &wide[2..], b"a: 1\n# caf\xe9\n"].map(message);
     std::fs::remove_file(&path).unwrap();
-    let [marked, wide, old] = results;
+    let [marked, wide, unmarked, old] = results;
     assert_eq!(marked, Ok(1));
-    assert!(wide.unwrap_err().to_string().contains("is in UTF-16; save it as UTF-8"));
+    for result in [wide, unmarked] {
+        assert!(result.unwrap_err().to_string().contains("is in UTF-16 or binary; save it as UTF-8"));
+    }
     assert!(old.unwrap_err().to_string().contains("line 2 holds a character of another encoding"));
 }
 

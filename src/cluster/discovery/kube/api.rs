@@ -20,6 +20,7 @@ use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client as HyperClient;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, RootCertStore};
@@ -165,7 +166,7 @@ impl Api {
     /// Sends a GET request for the fleet's pods. `query` is empty or starts with `&`.
     async fn get(&self, what: &'static str, query: &str) -> Result<http::Response<Incoming>, ApiError> {
         let KubeConfig { api, namespace, selector, token_file, .. } = &self.config;
-        let selector = percent_encode(selector);
+        let selector = utf8_percent_encode(selector, NON_ALPHANUMERIC);
         let url = format!("{api}/api/v1/namespaces/{namespace}/pods?labelSelector={selector}{query}");
 
         let mut request =
@@ -202,7 +203,7 @@ impl Api {
 
     /// Starts a watch from this resource version.
     pub(super) async fn watch(&self, version: &str) -> Result<Watch, ApiError> {
-        let version = percent_encode(version);
+        let version = utf8_percent_encode(version, NON_ALPHANUMERIC);
         let seconds = WATCH_DURATION.as_secs();
         let query = format!("&watch=1&allowWatchBookmarks=true&timeoutSeconds={seconds}&resourceVersion={version}");
         let response = self.get("watch", &query).await?;
@@ -298,16 +299,4 @@ async fn bearer(path: &Path) -> Result<http::HeaderValue, ApiError> {
     let mut value = http::HeaderValue::try_from(format!("Bearer {}", token.trim())).map_err(unavailable)?;
     value.set_sensitive(true);
     Ok(value)
-}
-
-/// Percent-encodes text for use in a URL query.
-fn percent_encode(text: &str) -> String {
-    let mut out = String::new();
-    for byte in text.bytes() {
-        match byte {
-            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => out.push(char::from(byte)),
-            _ => out.push_str(&format!("%{byte:02X}")),
-        }
-    }
-    out
 }
