@@ -25,6 +25,10 @@ use tower::{Layer, Service, ServiceExt};
 #[path = "../examples/axum_layer.rs"]
 mod axum_layer;
 
+#[rustfmt::skip]
+#[path = "contract/programs/mod.rs"]
+mod released_programs;
+
 mod layer {
     mod dry_run;
     mod order;

@@ -4,6 +4,7 @@
 //! scripts, dashboards and alerts depend on these names, so removing one needs an upgrade step in the changelog.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::fs;
 
 use clap::CommandFactory;
@@ -12,12 +13,16 @@ use quotum::telemetry::PodStatus;
 use serde_json::{Value, json};
 
 use super::deploy::deploy;
+use super::examples::load_yaml;
 use super::http_reference::{UNITS, error_codes, headers, routes};
 use super::monitoring::{every_event, every_metric};
 use super::reference::{Names, choices, exit_codes, fields, file, flags, section_fields, variables};
 use crate::Cli;
 
 const FOLDER: &str = "tests/contract";
+
+/// The files of `configs/` that deliberately no longer load, each with the words of its upgrade step in the changelog.
+const BROKEN_CONFIGS: &[(&str, &str)] = &[];
 
 /// Asserts that every name in the contract file `file` is among the program's current names.
 ///
@@ -134,6 +139,23 @@ fn released_file_formats_are_accepted() {
 }
 
 #[test]
+fn documented_configs_of_the_release_load_or_have_an_upgrade_step() {
+    let entries = fs::read_dir(deploy().join("..").join(FOLDER).join("configs")).unwrap();
+    let names: Names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
+    assert!(names.len() > 50, "{names:?}");
+
+    let error = |name: &String| load_yaml(&file(&format!("{FOLDER}/configs/{name}"))).err();
+    let errors: BTreeMap<_, _> = names.iter().filter_map(|name| Some((name.clone(), error(name)?))).collect();
+    let listed: Names = BROKEN_CONFIGS.iter().map(|(name, _)| (*name).to_owned()).collect();
+    assert!(errors.keys().eq(&listed), "BROKEN_CONFIGS must list exactly the configs that fail: {errors:#?}");
+
+    let changelog = file("CHANGELOG.md").split_whitespace().collect::<Vec<_>>().join(" ");
+    for (name, step) in BROKEN_CONFIGS {
+        assert!(changelog.contains(step), "CHANGELOG.md lacks the upgrade step for {name}: {step}");
+    }
+}
+
+#[test]
 fn released_paths_headers_and_error_codes_exist() {
     let of =
         |port: &str, source| routes(source).into_iter().map(move |path| format!("{port} {path}")).collect::<Names>();
@@ -170,7 +192,8 @@ fn released_metrics_and_log_events_exist() {
 fn released_status_keys_exist() {
     // Fill every list and optional section, so that serializing the status emits all possible keys.
     let status = json!({
-        "blocked": [{}], "silent": [{}], "peers": [{}], "discovery_fallback": {}, "gossip": {}, "decision_ns": {}, "pod": {},
+        "blocked": [{"kind": "discovery"}], "silent": [{"kind": "unreachable_peer"}],
+        "peers": [{}], "discovery_fallback": {}, "gossip": {}, "decision_ns": {}, "pod": {},
         "rejecting_upstreams": [{}], "hints": [{}], "taken_over": [{}], "takes_over": true, "dry_run": true,
         "upstreams": [{}], "callers": [{"busiest": [{}]}], "issuers": [{}], "usage_log": {}, "traffic": [{}],
         "caller_kinds": [""], "caller_slots": [{"observed": true, "unreachable": 1}], "would_refuse": [{"callers": [{}]}],

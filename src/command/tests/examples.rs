@@ -129,20 +129,27 @@ fn temp_path(name: &str, text: &str) -> PathBuf {
     std::env::temp_dir().join(format!("quotum-page-{name}-{}-{:x}.yaml", std::process::id(), text.as_ptr() as usize))
 }
 
-/// Validates a YAML example as a callers file, an Envoy rule file or a config file, depending on its fields.
+/// Validates a YAML example, which must also leave `check-config` no hint to set `provider`.
+fn check_yaml(text: &str) -> Result<(), String> {
+    // The hint for LiteLLM's files has another form. Their examples keep LiteLLM's way of counting.
+    load_yaml(text)?.into_iter().find(|it| it.contains("hint: set `provider")).map_or(Ok(()), Err)
+}
+
+/// Loads YAML as a callers file, an Envoy rule file or a config file, depending on its fields. Returns the lines that
+/// describe a config file.
 ///
 /// A fragment of a LiteLLM config is first completed to a full file. For Helm values of LiteLLM's chart, the config
 /// under `proxy_config` is validated.
-fn check_yaml(text: &str) -> Result<(), String> {
+pub(super) fn load_yaml(text: &str) -> Result<Vec<String>, String> {
     let mut value: Value = serde_saphyr::from_str(text).map_err(|error| error.to_string())?;
     if ["keys", "issuers", "callers"].iter().any(|name| value.get(name).is_some()) {
-        return check_callers_file(text);
+        return check_callers_file(text).map(|()| Vec::new());
     }
     if value.get("domain").is_some() {
-        return check_rule_file(text);
+        return check_rule_file(text).map(|()| Vec::new());
     }
     if value.get("receivers").is_some() {
-        return check_collector(text);
+        return check_collector(text).map(|()| Vec::new());
     }
     if let Some(inner) = value.get("proxy_config") {
         value = inner.clone();
@@ -167,8 +174,7 @@ fn check_yaml(text: &str) -> Result<(), String> {
         {
             Err(checked.remarks.join("\n"))
         }
-        // The hint for LiteLLM's files has another form. Their examples keep LiteLLM's way of counting.
-        Ok(checked) => checked.understood.into_iter().find(|it| it.contains("hint: set `provider")).map_or(Ok(()), Err),
+        Ok(checked) => Ok(checked.understood),
         Err(error) => Err(error.to_string()),
     }
 }

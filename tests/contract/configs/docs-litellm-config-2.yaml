@@ -1,0 +1,1 @@
+quotum: { without: [guardrails, custom_auth] }
