@@ -114,6 +114,14 @@
 //! - `server` (default): the OpenAI-compatible proxy and the `quotum` command. The library modules that it adds are for
 //!   the command and the simulator, and are not part of the public API.
 //!
+//! # Stability
+//!
+//! This reference shows the whole public API. Items that are marked `#[doc(hidden)]` exist for quotum's own command,
+//! Python package and tests, and may change in any release.
+//!
+//! The settings [`Policy`], `Metering` and `ClusterConfig` may gain fields. Build them from an existing value, as
+//! in `Policy { edge, ..Preset::WholeLimit.policy() }`.
+//!
 //! # Design
 //!
 //! A shared store adds a round trip to every request. When the store is slow or down, the pods must either reject
@@ -181,20 +189,17 @@ pub use pod::{
 };
 
 #[doc(inline)]
-pub use ledger::{
-    Blocked, ClassPart, ClassStatus, Counters, Ignored, LimitStatus, Mismatch, Overshoot, PeerStatus, ReplicaId,
-    Status, Switch,
-};
+pub use ledger::{Blocked, BlockedKind, LimitStatus, PeerStatus, ReplicaId, Status};
 #[doc(inline)]
 pub use ledger::{
     Claim, Denied, Margin, Mode, Obstacle, Portion, PortionError, Quota, QuotaAmount, QuotaError, Standing, Timestamp,
-    Unit, UsageEstimate, WindowKind, WindowLength, Zone, ZoneError,
+    Unit, WindowKind, WindowLength, Zone, ZoneError,
 };
 #[doc(inline)]
-pub use ledger::{FirstWindow, ForgetError, JoinedBefore, LostPods, OnSilence, ProviderLimit, UsageSnapshot};
+pub use ledger::{FirstWindow, ForgetError, LostPods, OnSilence};
 pub use limiter::{
     Acquire, BuildError, Builder, Caller, CallerDenied, CallerPermit, Callers, CallersError, Clock, DEFAULT_CALLERS,
-    Handle, Limiter, MAX_PAUSE, Permit, Policy, Preset, UnknownDeployment, UsageLogStatus,
+    Handle, Limiter, MAX_PAUSE, Permit, Policy, Preset, UnknownDeployment,
 };
 pub use limiter::{
     AcquireSlot, CallerSlots, MAX_PARALLEL_REQUESTS, Slot, SlotDenied, SlotReason, SlotStatus, Slots, SlotsError,
@@ -203,6 +208,15 @@ pub use limiter::{
     Budget, BudgetAccount, BudgetAmount, BudgetDenied, BudgetError, BudgetPermit, BudgetReason, BudgetStanding, Budgets,
 };
 pub use quota::Usd;
+
+// The types of hidden methods and fields.
+#[doc(hidden)]
+pub use ledger::{
+    ClassPart, ClassStatus, Counters, Ignored, JoinedBefore, Mismatch, Overshoot, ProviderLimit, Switch, UsageEstimate,
+    UsageSnapshot,
+};
+#[doc(hidden)]
+pub use limiter::UsageLogStatus;
 
 // For the targets in fuzz/.
 #[doc(hidden)]

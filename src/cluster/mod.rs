@@ -10,6 +10,7 @@
 //! socket, clock or randomness of their own, so the simulator can drive a ledger with only these.
 
 mod anti_entropy;
+#[doc(hidden)]
 pub mod discovery;
 mod driver;
 pub(crate) mod events;
@@ -27,6 +28,7 @@ mod nonces;
 pub mod outbox;
 mod pace;
 mod shards;
+#[doc(hidden)]
 pub mod socket;
 mod stats;
 mod text;
@@ -44,9 +46,15 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
-pub use self::discovery::{Discovery, Fallback, SeedError, Seeds};
+#[doc(hidden)]
+pub use self::discovery::{Discovery, Fallback};
 #[doc(inline)]
-pub use self::frame::{KeyFileError, KeyRing, Rejected};
+pub use self::discovery::{SeedError, Seeds};
+#[doc(hidden)]
+pub use self::frame::Rejected;
+#[doc(inline)]
+pub use self::frame::{KeyFileError, KeyRing};
+#[doc(hidden)]
 pub use self::socket::{Datagrams, Net, UdpDatagrams, UdpNet};
 
 use self::anti_entropy::{AntiEntropy, Identity};
@@ -55,6 +63,7 @@ use self::driver::{Command, GossipLoop};
 use self::frame::Frames;
 use self::inbox::Inbox;
 use self::outbox::Outbox;
+#[doc(hidden)]
 pub use self::stats::ClusterStats;
 use self::stats::Shared;
 use self::wire::{OLDEST_WIRE_VERSION, WIRE_VERSION};
@@ -215,7 +224,11 @@ pub enum JoinError {
     Unspecified(SocketAddr),
     /// The limiter has already joined a fleet. This is a programming error.
     #[error(transparent)]
-    JoinedBefore(#[from] JoinedBefore),
+    JoinedBefore(
+        #[doc(hidden)]
+        #[from]
+        JoinedBefore,
+    ),
     /// The operating system's random number generator failed. Unique ids and nonces depend on it.
     #[error("cannot get random numbers from the operating system: {0}")]
     Randomness(getrandom::Error),
@@ -265,6 +278,12 @@ impl Cluster {
     ///
     /// # Panics
     /// Outside a tokio runtime with time and I/O.
+    pub async fn start(limiter: &Limiter, config: ClusterConfig) -> Result<Self, JoinError> {
+        Self::join(limiter, config, UdpNet).await
+    }
+
+    /// Like [`Cluster::start`], but on the network `net`, which may be simulated.
+    #[doc(hidden)]
     pub async fn join<N: Net>(limiter: &Limiter, config: ClusterConfig, net: N) -> Result<Self, JoinError> {
         config.check()?;
 
@@ -389,11 +408,13 @@ impl Cluster {
 
     /// Returns since when and why discovery is using its fallback, if it is. That happens when the platform's API is
     /// unavailable and only DNS is used.
+    #[doc(hidden)]
     pub fn fallback(&self) -> Option<Fallback> {
         self.discovery.fallback()
     }
 
     /// Returns the counters of sent, received and dropped gossip traffic.
+    #[doc(hidden)]
     pub fn stats(&self) -> ClusterStats {
         let mut stats = self.shared.with(|stats| stats.clone());
         stats.healthy &= !self.task.is_finished();

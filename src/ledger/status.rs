@@ -18,6 +18,7 @@ use crate::quota::{EPSILON, Key, KeyNo, LimitId, LimitNo, Mode, Quota, Shape, St
 
 /// One replica's view of the cluster.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct Status {
     /// This replica's id.
     pub replica: ReplicaId,
@@ -49,6 +50,7 @@ pub struct Status {
     /// The number of quotas that peers have configured and this replica has not, but still tracks.
     pub held: usize,
     /// Counts of ignored messages, by reason.
+    #[doc(hidden)]
     pub ignored: Ignored,
 }
 
@@ -76,6 +78,7 @@ const MAX_CLOCK_CATCH_UP: Duration = Duration::from_secs(60);
 
 /// One replica's view of a peer.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct PeerStatus {
     /// The peer's id.
     pub id: ReplicaId,
@@ -93,8 +96,17 @@ pub struct PeerStatus {
     pub gone: Option<Timestamp>,
 }
 
-/// One replica's view of a limit.
+impl PeerStatus {
+    /// Returns the status of a peer from which nothing has been received.
+    #[doc(hidden)]
+    pub const fn new(id: ReplicaId, node: String, addr: SocketAddr) -> Self {
+        Self { id, node, addr, reachable: false, staleness: None, skew_ms: None, gone: None }
+    }
+}
+
+/// One replica's view of a limit. [`Handle::standings`](crate::Handle::standings) returns the usage of its quotas.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct LimitStatus {
     /// The limit's name: its configured `limit_id`, or else the id of its deployment.
     pub name: String,
@@ -102,8 +114,10 @@ pub struct LimitStatus {
     pub mode: Mode,
     /// For each quota: its status in the current window, its counters, and how far the fleet may exceed it. The last is
     /// `None` in [`Mode::Observe`], which guarantees nothing.
+    #[doc(hidden)]
     pub quotas: Vec<(Standing, Counters, Option<Overshoot>)>,
     /// Quota changes from a config reload that take effect at the start of a later window.
+    #[doc(hidden)]
     pub switches: Vec<Switch>,
     /// The number of queued requests.
     pub parked: usize,
@@ -112,6 +126,7 @@ pub struct LimitStatus {
     /// The number of requests that `observe` mode admitted instead of rejecting.
     pub observed: u64,
     /// Peers that enforce another quota for this limit.
+    #[doc(hidden)]
     pub mismatches: Vec<Mismatch>,
 }
 

@@ -120,6 +120,10 @@ impl<'a> Acquire<'a> {
     /// The callback returns the request's current usage estimate. It is called only if the request does not fit
     /// immediately, and then four times per second while it waits. Each call during a burst wait replaces the claim, so
     /// use [`Permit::claim`] to find out what was reserved.
+    ///
+    /// Peers stop waiting for this replica's refunds once all its owned permits are settled. So call
+    /// [`Permit::into_owned`] either on all permits of the deployment or on none.
+    #[doc(hidden)]
     pub fn wait_in_burst(mut self, wait: Duration, estimate: &'a (impl Fn() -> UsageEstimate + Sync)) -> Self {
         self.wait_in_burst = (wait > MAX_TRANSFER_WAIT).then_some((wait, estimate));
         self.wait_for_refunds()

@@ -72,7 +72,7 @@ pub enum BuildError {
     TooManyQuotas {
         /// The number of configured quotas, plus removed ones whose windows are still open.
         needed: usize,
-        /// [`MAX_QUOTAS`](crate::ledger::MAX_QUOTAS).
+        /// The maximum number of quotas.
         most: usize,
     },
     /// A deployment's boundary guard ([`Policy::edge`](crate::Policy::edge)) is too long for one of its windows.

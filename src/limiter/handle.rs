@@ -105,6 +105,7 @@ impl Handle {
 
     /// Takes a snapshot of fleet-wide usage for [`Handle::learn`]. Call it before sending a request whose response may
     /// have rate-limit headers. Two snapshots per second are enough, so other calls return `None`.
+    #[doc(hidden)]
     pub fn mark(&self) -> Option<UsageSnapshot> {
         let deployment = &self.current().deployment;
         let now = deployment.inner.clock.now();
@@ -112,6 +113,7 @@ impl Handle {
     }
 
     /// Like [`Handle::mark`], but always takes a snapshot. Use it when the upstream rejects a request.
+    #[doc(hidden)]
     pub fn mark_now(&self) -> UsageSnapshot {
         let deployment = &self.current().deployment;
         let now = deployment.inner.clock.now();
@@ -123,6 +125,7 @@ impl Handle {
     ///
     /// The fleet may then use less, starting with the next window or slice. It never uses more than the configured
     /// limit.
+    #[doc(hidden)]
     pub fn learn(&self, mark: UsageSnapshot, told: &[ProviderLimit]) {
         let deployment = &self.current().deployment;
         deployment.inner.lock().ledger.learn(deployment.limit, mark, told);

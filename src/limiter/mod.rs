@@ -115,6 +115,7 @@ impl Limiter {
     }
 
     /// Returns each class's usage of a deployment's limit, as seen by this replica.
+    #[doc(hidden)]
     pub fn classes(&self, deployment: &str) -> Vec<ClassStatus> {
         let Ok(handle) = self.get(deployment) else { return Vec::new() };
         let now = self.now();
@@ -122,7 +123,7 @@ impl Limiter {
     }
 
     /// Returns the amount [guaranteed](Builder::guarantee) to a class for each quota, in the order of
-    /// [`ClassStatus::quotas`]. The amount is per window, per slice for a sliding window, or part of the capacity for a
+    /// [`Handle::standings`]. The amount is per window, per slice for a sliding window, or part of the capacity for a
     /// bucket. It is 0 without a guarantee.
     pub fn guaranteed(&self, deployment: &str, class: &str) -> Vec<u64> {
         let Ok(handle) = self.get(deployment) else { return Vec::new() };

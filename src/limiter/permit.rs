@@ -104,9 +104,6 @@ impl Permit<'_> {
     }
 
     /// Converts the permit into one that does not borrow its handle, for example to store it in a response body.
-    ///
-    /// Peers stop waiting for this replica's refunds once all its owned permits are settled. So if you use
-    /// [`wait_in_burst`](crate::Acquire::wait_in_burst), convert either all permits of a deployment or none.
     pub fn into_owned(mut self) -> Permit<'static> {
         let handle = Cow::Owned(self.handle.as_ref().clone());
         // `self` is dropped on return. Marking it as settled and uncounted leaves both duties to the new permit.

@@ -26,7 +26,7 @@ impl Limiter {
     /// until you look them up again. The handles of a removed deployment keep enforcing its old limit. Permits are
     /// settled against the quotas that they were charged to.
     ///
-    /// Changes take effect as follows. [`LimitStatus::switches`] lists those that are pending.
+    /// Changes take effect as follows.
     ///
     /// - A changed policy or `max_parallel_requests` applies immediately. Requests in flight keep their slots.
     /// - A changed quota applies from the first window that this replica cannot have used yet, which starts up to one
@@ -42,8 +42,6 @@ impl Limiter {
     ///   whole day, so until midnight it only has what peers transfer to it.
     /// - With `Reclaim` or `Failover` in [`Limiter::set_lost_pods`], fixed windows of over a minute are recounted. A new
     ///   deployment then gets all that has been released, and an amount applies once every replica has it.
-    ///
-    /// [`LimitStatus::switches`]: crate::ledger::LimitStatus::switches
     ///
     /// # Errors
     /// Returns an error, and changes nothing, if the configuration is invalid.

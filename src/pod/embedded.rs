@@ -140,7 +140,7 @@ impl Pod {
     /// `config` applies as it is. If the limiter has a preset, pass that to [`ClusterConfig::preset`] too.
     ///
     /// # Errors
-    /// As [`Cluster::join`].
+    /// As [`Cluster::start`].
     pub async fn start(limiter: &Limiter, config: ClusterConfig) -> Result<Self, JoinError> {
         if let Some(preset) = limiter.preset()
             && config.seeds != Seeds::Alone

@@ -12,7 +12,7 @@ use axum::routing::get;
 use tokio::net::TcpListener;
 
 use crate::Limiter;
-use crate::cluster::{Cluster, ClusterConfig, JoinError, UdpNet};
+use crate::cluster::{Cluster, ClusterConfig, JoinError};
 
 /// A join that takes longer than this is waiting for DNS. Until then, requests stay in the backlog for the real
 /// endpoints. It is half of Kubernetes' default timeout of a probe.
@@ -25,16 +25,16 @@ const ATTEMPTS: u32 = 4;
 /// Joins a fleet. With an admin port, it waits longer for DNS, and meanwhile passes `/livez` and fails all else.
 ///
 /// # Errors
-/// As [`Cluster::join`].
+/// As [`Cluster::start`].
 pub async fn join(limiter: &Limiter, config: ClusterConfig, admin: Option<&TcpListener>) -> Result<Cluster, JoinError> {
     // The join can complete before the pod has registered its callers' limits.
     limiter.with_ledger(|ledger, _| ledger.expect_caller_limits());
-    let Some(admin) = admin else { return Cluster::join(limiter, config, UdpNet).await };
+    let Some(admin) = admin else { return Cluster::start(limiter, config).await };
 
     let attempts = async {
         let mut attempt = 1;
         loop {
-            match Cluster::join(limiter, config.clone(), UdpNet).await {
+            match Cluster::start(limiter, config.clone()).await {
                 Err(JoinError::Advertise { .. }) if attempt < ATTEMPTS => attempt += 1,
                 joined => return joined,
             }

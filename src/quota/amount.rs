@@ -151,7 +151,7 @@ impl Quota {
     }
 
     /// Returns the largest request that can be admitted. This is the maximum that all replicas together can reserve in
-    /// one slice of [`Quota::grid`].
+    /// one slice, which is the period for which they divide the quota.
     pub fn largest_claim(self) -> u64 {
         self.slices().max_spendable()
     }
@@ -201,13 +201,13 @@ impl Quota {
         }
     }
 
-    /// Returns the lead time: how long before a slice of [`Quota::grid`] starts its shares are fixed. It is 25% of the
+    /// Returns the lead time: how long before a slice starts its shares are fixed. It is 25% of the
     /// slice, at most 2 s. A [`Policy::edge`](crate::Policy::edge) of up to this length is valid.
     pub fn lead(self) -> Duration {
         super::window::lead(self.slices().length())
     }
 
-    /// Returns the number of slices of [`Quota::grid`] for which unused quota stays spendable. This is 1 except for
+    /// Returns the number of slices for which unused quota stays spendable. This is 1 except for
     /// buckets.
     pub fn lifetime(self) -> u64 {
         self.slices().lifetime

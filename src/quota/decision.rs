@@ -64,6 +64,7 @@ impl Claim {
 /// it is held by peers, in transit, or unavailable until the window ends. In [`elastic`](super::Mode::Elastic) mode,
 /// `spendable` also includes the unspent allowance, which is in addition to the limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Standing {
     /// The configured quota.
     pub quota: Quota,

@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
-"""Compatibility check of the Rust API and the Cargo features against tests/contract/rust.txt.
+"""Compatibility check of the visible Rust API and the Cargo features against tests/contract/rust.txt.
 
-Usage: tests/api/check.py. With QUOTUM_CONTRACT=add it also records what is new, for a release.
+Usage: tests/api/check.py. It also prints the number of visible types.
+With QUOTUM_CONTRACT=add it records what is new, for a release.
 Needs Cargo and Python 3.10. It reuses the build of `cargo test --workspace`.
 """
 
@@ -22,6 +23,9 @@ from surface import Json, Surface, paths_in  # noqa: E402
 ROOT = Path(__file__).resolve().parents[2]
 CONTRACT = ROOT / "tests/contract/rust.txt"
 NO_FEATURE = "-"
+
+# Programs build these with `..`, which survives a new public field, but does not compile with `#[non_exhaustive]`.
+EXTENSIBLE_STRUCTS = {"quotum::Policy", "quotum::layer::Metering", "quotum::cluster::ClusterConfig"}
 
 # Stands in for rustdoc and stores the arguments that Cargo passes for quotum's doctests.
 RECORDER = """#!/bin/sh
@@ -56,20 +60,26 @@ def document(source: Path, name: str, arguments: list[str]) -> Json:
     return json.loads(subprocess.run(command, cwd=ROOT, env=environment, check=True, stdout=subprocess.PIPE).stdout)
 
 
-def api(source: Path, name: str, arguments: list[str], recorded: set[str], *, hidden: bool) -> set[str]:
-    """Returns a library's API. Hidden items are not recorded, but they satisfy a record: an old name may become hidden."""
-    return Surface(document(source, name, arguments), paths_in(recorded), hidden=hidden).lines()
+def api(source: Path, name: str, arguments: list[str], recorded: set[str]) -> Surface:
+    """Returns a library's visible API. Hidden items may change in any release, so hiding a recorded item is a break."""
+    return Surface(document(source, name, arguments), paths_in(recorded))
 
 
-def breaks(recorded: set[str], current: set[str]) -> list[str]:
+def breaks(recorded: set[str], current: set[str], extensible_structs: set[str]) -> list[str]:
     """Returns the recorded lines that no longer hold, each with its present form if it has one."""
     found = []
     for line in sorted(recorded - current):
         head, brace, members = line.partition(" {")
         present = next((each for each in current if brace and each.startswith(head + brace)), None)
-        # A required trait item may gain a default.
-        if present and line.startswith("required ") and names(present.partition(" {")[2]) <= names(members):
-            continue
+        if present:
+            recorded_members, present_members = names(members), names(present.partition(" {")[2])
+            kind, _, path = head.partition(" ")
+            # A required trait item may gain a default.
+            if kind == "required" and present_members <= recorded_members:
+                continue
+            if kind == "exhaustive" and path in extensible_structs and present_members >= recorded_members:
+                continue
+
         found.append(line + (f"\n    now: {present}" if present else ""))
     return found
 
@@ -100,30 +110,34 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as folder:
         dependencies = dependency_arguments(Path(folder))
 
-    def current(feature: str, *, hidden: bool) -> set[str]:
-        enabled = enables[feature] - {NO_FEATURE}
+    def surface(enabled: set[str]) -> Surface:
         arguments = dependencies + [f'--cfg=feature="{each}"' for each in sorted(enabled)]
-        lines = api(ROOT / "src/lib.rs", "quotum", arguments, set().union(*recorded.values()), hidden=hidden)
-        return lines | {f"feature {each} enables {other}" for each in enabled for other in enables[each] - {NO_FEATURE}}
+        return api(ROOT / "src/lib.rs", "quotum", arguments, set().union(*recorded.values()))
+
+    def current(feature: str) -> set[str]:
+        enabled = enables[feature] - {NO_FEATURE}
+        implied = {f"feature {each} enables {other}" for each in enabled for other in enables[each] - {NO_FEATURE}}
+        return surface(enabled).lines() | implied
 
     found = [f"the Cargo feature {feature}" for feature in recorded if feature not in enables]
     for feature in sorted(recorded.keys() & enables.keys()):
         promised = set().union(*(recorded.get(each, ()) for each in enables[feature]))
-        found += [line for line in breaks(promised, current(feature, hidden=True)) if line not in found]
+        found += [line for line in breaks(promised, current(feature), EXTENSIBLE_STRUCTS) if line not in found]
     if found:
         print("These parts of the released Rust API are missing or have changed:\n", *found, sep="\n  ", file=sys.stderr)
-        print("\nRestore them. tests/contract/README.md describes how to extend the API.", file=sys.stderr)
+        print('\nRestore them, or see "A deliberate break" in tests/contract/README.md.', file=sys.stderr)
         return 1
 
     if os.environ.get("QUOTUM_CONTRACT") == "add":
         for feature in sorted(enables, key=lambda feature: len(enables[feature])):
             inherited = set().union(*(recorded[each] for each in enables[feature]))
-            recorded[feature] |= current(feature, hidden=False) - inherited
+            recorded[feature] |= current(feature) - inherited
         CONTRACT.write_text("".join(sorted(f"{feature} {fact}\n" for feature, facts in recorded.items() for fact in facts)))
     elif not recorded:
         print(f"{CONTRACT} is empty. Restore it from git.", file=sys.stderr)
         return 1
     print(f"all {sum(map(len, recorded.values()))} recorded lines of the Rust API hold")
+    print(f"the API reference shows {len(surface(enables.keys() - {NO_FEATURE}).types())} types")
     return 0
 
 

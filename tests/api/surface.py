@@ -16,6 +16,7 @@ Json = Any
 # Unstable or compiler-internal traits, which no program can name.
 INTERNAL_TRAITS = {"Freeze", "StructuralPartialEq", "TrivialClone", "UnsafeUnpin"}
 STANDARD_CRATES = {"alloc", "core", "std"}
+TYPE_KINDS = {"struct", "enum", "trait", "type_alias"}
 DECLARATION = re.compile(r"(?:mod|struct|enum|trait|type|const|static|macro|(?:async )?fn) (\w+(?:::\w+)*)")
 
 
@@ -35,50 +36,36 @@ def paths_in(lines: Iterable[str]) -> set[str]:
 
 
 class Surface:
-    """The public API of one crate. An item with several paths is described under the one in `recorded_paths`, if any."""
+    """The visible API of one crate. An item with several paths is described under the one in `recorded_paths`, if any."""
 
-    def __init__(self, crate: Json, recorded_paths: set[str], *, hidden: bool) -> None:
+    def __init__(self, crate: Json, recorded_paths: set[str]) -> None:
         self.crate = crate
-        self.includes_hidden = hidden
         self.paths: dict[int, list[str]] = defaultdict(list)
         self.walk(crate["root"], self.item(crate["root"])["name"], ())
-        if not hidden:
-            # A renamed item stays recorded under its old name, although that name is now hidden.
-            all_paths = Surface(crate, recorded_paths, hidden=True).paths
-            for number, paths in self.paths.items():
-                paths.extend(recorded_paths.intersection(all_paths[number]).difference(paths))
         for paths in self.paths.values():
             paths.sort(key=lambda path: (path not in recorded_paths, path.count("::"), path))
 
     def item(self, number: int) -> Json:
         return self.crate["index"][str(number)]
 
-    def is_included(self, item: Json) -> bool:
+    def is_visible(self, item: Json) -> bool:
         # rustdoc's own filter would also drop a type that is re-exported from a hidden module.
-        return self.includes_hidden or {"other": "#[doc(hidden)]"} not in item["attrs"]
+        return {"other": "#[doc(hidden)]"} not in item["attrs"]
 
     def walk(self, number: int, path: str, parents: tuple[int, ...]) -> None:
-        if not self.is_included(self.item(number)):
+        if not self.is_visible(self.item(number)):
             return
         kind, inner = tagged(self.item(number)["inner"])
-        if kind == "type_alias" and (target := self.renamed_type(inner)) is not None:
-            number = target
         self.paths[number].append(path)
         if kind == "module" and number not in parents:
             for name, child in self.exports(inner):
                 self.walk(child, f"{path}::{name}", (*parents, number))
 
-    def renamed_type(self, alias: Json) -> int | None:
-        """Returns the target of `pub type Old = New;`, which counts as another path of `New`."""
-        target = alias["type"].get("resolved_path")
-        is_plain = target and not alias["generics"]["params"] and not self.arguments(target["args"])
-        return target["id"] if is_plain and str(target["id"]) in self.crate["index"] else None
-
     def exports(self, module: Json) -> Iterator[tuple[str, int]]:
         for number in module["items"]:
             item = self.item(number)
             kind, inner = tagged(item["inner"])
-            if item["visibility"] != "public" or not self.is_included(item):
+            if item["visibility"] != "public" or not self.is_visible(item):
                 continue
             if kind != "use":
                 yield item["name"], number
@@ -90,6 +77,10 @@ class Surface:
             else:
                 yield inner["name"], inner["id"]
 
+    def types(self) -> set[str]:
+        """Returns the path of each struct, enum, trait and type alias."""
+        return {paths[0] for number, paths in self.paths.items() if tagged(self.item(number)["inner"])[0] in TYPE_KINDS}
+
     def lines(self) -> set[str]:
         lines: set[str] = set()
         for number, (path, *others) in self.paths.items():
@@ -99,7 +90,7 @@ class Surface:
         return {line for line in lines if "{private}" not in line}
 
     def describe(self, item: Json, path: str) -> Iterator[str]:
-        if not self.is_included(item):
+        if not self.is_visible(item):
             return
         kind, inner = tagged(item["inner"])
         is_exhaustive = "non_exhaustive" not in item["attrs"]
@@ -152,7 +143,7 @@ class Surface:
         else:
             numbers, is_complete = inner["fields"], not inner["has_stripped_fields"]
         fields = [self.item(number) for number in numbers]
-        for field in fields:
+        for field in filter(self.is_visible, fields):
             yield f"field {path}.{field['name']}: {self.type(field['inner']['struct_field'])}"
         if is_exhaustive and is_complete:
             names = ", ".join(sorted(field["name"] for field in fields))

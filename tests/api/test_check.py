@@ -14,7 +14,8 @@ pub mod ledger {
     #[non_exhaustive]
     pub enum Note { Joined }
     #[non_exhaustive]
-    pub struct Status { pub ready: bool }
+    pub struct Status { pub ready: bool, #[doc(hidden)] pub ignored: u8 }
+    pub struct Policy { pub wait: u8, pub edge: u8 }
 }
 mod private {
     pub struct Limiter { size: u8 }
@@ -31,12 +32,12 @@ pub use ledger::Status;
 pub trait Clock { fn now(&self) -> u64; fn tick(&self) {} }
 """
 
-HIDE = ("pub mod ledger", "#[doc(hidden)] pub mod ledger")
+EXTENSIBLE_STRUCTS = {"a::ledger::Policy"}
 
 # The replacements, and the start of a line that must be reported.
 BREAKS = [
     ([("Ping }", "Ping, Pong }")], "exhaustive a::ledger::Message {"),
-    ([("Ping }", "Ping, Pong }"), HIDE], "exhaustive a::ledger::Message {"),
+    ([("pub mod ledger", "#[doc(hidden)] pub mod ledger")], "enum a::ledger::Message"),
     ([("Ping }", "Ping, #[doc(hidden)] Pong }")], "exhaustive a::ledger::Message {"),
     ([("pub enum Message", "#[non_exhaustive] pub enum Message")], "exhaustive a::ledger::Message {"),
     ([("{ OpenAi }", "{ OpenAi, Anthropic }")], "exhaustive a::Family {"),
@@ -44,6 +45,9 @@ BREAKS = [
     ([("amount: u64", "amount: u64, class: u8")], "exhaustive a::ledger::Message::Request {"),
     ([("pub used: u64", "pub used: u64, pub given: u64")], "exhaustive a::ledger::Row {"),
     ([("pub used: u64", "pub used: u64, given: u64")], "exhaustive a::ledger::Row {"),
+    ([("pub edge: u8", "pub edge: u8, mode: u8")], "exhaustive a::ledger::Policy {"),
+    ([("pub edge: u8", "pub mode: u8")], "exhaustive a::ledger::Policy {"),
+    ([("pub struct Policy", "#[non_exhaustive] pub struct Policy")], "exhaustive a::ledger::Policy {"),
     ([("pub used: u64", "pub used: u32")], "field a::ledger::Row.used"),
     ([("{ Joined }", "{ Left }")], "variant a::ledger::Note::Joined"),
     ([("Clone, Debug", "Debug")], "impl Clone for a::ledger::Message"),
@@ -58,23 +62,20 @@ BREAKS = [
     ([("fn tick(&self) {}", "fn tick(&self) {} fn with<T>(&self) {}")], "dyn-compatible a::Clock"),
 ]
 
-RENAME = [("pub struct Row", "pub struct Usage"), ("ledger::Row,", "ledger::Usage,")]
-
 COMPATIBLE = [
-    [HIDE],
+    [("pub edge: u8", "pub edge: u8, pub mode: u8")],
+    [("pub ignored: u8", "pub ignored: u64")],
     [("pub fn parse() {}", "")],
     [("{ Joined }", "{ Joined, Left }"), ("pub ready: bool", "pub ready: bool, pub alone: bool")],
     [("size: u8 }", "size: u8, more: u8 }"), ("pub fn send", "pub fn new() {} pub const fn send")],
     [("mod private", "mod limiter"), ("private::", "limiter::"), ("row: ", "usage: ")],
     [("<T: Clone>", "<T>"), ("to: T)", "to: T) where T: Clone")],
     [("fn now(&self) -> u64;", "fn now(&self) -> u64 { 0 } fn zone(&self) {}")],
-    [*RENAME, ("pub mod ledger {", "pub mod ledger { #[doc(hidden)] pub type Row = Usage;")],
-    [*RENAME, ("pub mod ledger {", "pub mod ledger { #[doc(hidden)] pub use self::Usage as Row;")],
     [("pub use ledger::Status;", "pub use ledger::{Message, Status};")],
 ]
 
 
-def lines(replacements, recorded, hidden):
+def surface(replacements, recorded):
     text = LIBRARY
     for old, new in replacements:
         assert old in text, old
@@ -82,16 +83,16 @@ def lines(replacements, recorded, hidden):
     with tempfile.TemporaryDirectory() as folder:
         source = Path(folder, "lib.rs")
         source.write_text(text)
-        return api(source, "a", [], recorded, hidden=hidden)
+        return api(source, "a", [], recorded)
 
 
 class PlantedChanges(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
-        cls.recorded = lines([], set(), hidden=False)
+        cls.recorded = surface([], set()).lines()
 
     def reported(self, replacements):
-        return breaks(self.recorded, lines(replacements, self.recorded, hidden=True))
+        return breaks(self.recorded, surface(replacements, self.recorded).lines(), EXTENSIBLE_STRUCTS)
 
     def test_each_break_is_reported(self):
         for replacements, expected in BREAKS:
@@ -103,3 +104,8 @@ class PlantedChanges(unittest.TestCase):
         for replacements in COMPATIBLE:
             with self.subTest(replacements):
                 self.assertEqual(self.reported(replacements), [])
+
+    def test_each_visible_type_is_counted_once(self):
+        hide_limiter = ("pub use private", "#[doc(hidden)] pub use private")
+        names = sorted(path.rpartition("::")[2] for path in surface([hide_limiter], set()).types())
+        self.assertEqual(names, ["Clock", "Family", "Message", "Note", "Policy", "Row", "Status"])

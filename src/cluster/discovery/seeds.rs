@@ -27,8 +27,8 @@ pub enum Seeds {
         /// The UDP port of every replica.
         port: u16,
     },
-    /// Several DNS names from [`Seeds::parse`], a custom [`Discovery`], or [`Scripted`](super::Scripted) in a test.
-    By(Arc<dyn Discovery>),
+    /// Several DNS names from [`Seeds::parse`], or another source of addresses, such as the Kubernetes API.
+    By(#[doc(hidden)] Arc<dyn Discovery>),
 }
 
 impl PartialEq for Seeds {

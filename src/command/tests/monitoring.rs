@@ -32,15 +32,11 @@ pub(crate) fn full_scrape() -> String {
     limiter.with_ledger(|ledger, now| ledger.handle_no_listing("no DNS".into(), "repair it".into(), now));
     let mut status = limiter.status();
     let id = status.replica;
-    status.peers.push(PeerStatus {
-        id,
-        node: "b".into(),
-        addr: ([10, 0, 0, 2], 7946).into(),
-        reachable: true,
-        staleness: Some(Duration::from_millis(100)),
-        skew_ms: Some(-3),
-        gone: None,
-    });
+    let mut peer = PeerStatus::new(id, "b".into(), ([10, 0, 0, 2], 7946).into());
+    peer.reachable = true;
+    peer.staleness = Some(Duration::from_millis(100));
+    peer.skew_ms = Some(-3);
+    status.peers.push(peer);
     status.limits[0].mismatches.push(Mismatch { peer: id, theirs: quota });
     status.limits[0].refused.insert("exhausted", 1);
     let telemetry = Telemetry::new();

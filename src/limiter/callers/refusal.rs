@@ -8,6 +8,7 @@ use crate::quota::{Denied, Quota};
 /// A rejection by a per-caller limit. Nothing was charged. It identifies the limit and the quota, but never the caller.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("rejected by the limit of each {template}: {denied}")]
+#[non_exhaustive]
 pub struct CallerDenied {
     /// The name of the per-caller limit.
     pub template: Arc<str>,

@@ -33,6 +33,7 @@ impl Core {
 impl Limiter {
     /// Returns the state of the file that stores the usage of budgets and long per-caller windows, or `None` without a
     /// [state directory](crate::Builder::state_dir).
+    #[doc(hidden)]
     pub fn usage_log(&self) -> Option<UsageLogStatus> {
         self.inner.usage_log.as_ref().map(|log| log.writer.status())
     }

@@ -170,6 +170,7 @@ impl fmt::Display for Proof {
 
 /// A problem that keeps this replica from using its full share, and how to fix it.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Blocked {
     /// The kind of problem. Match on this, because the texts may change in any release.
     pub kind: BlockedKind,
