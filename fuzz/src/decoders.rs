@@ -9,7 +9,7 @@ use quotum::cluster::KeyRing;
 use quotum::cluster::fragment::{Assembled, Assembler, MAX_SPLIT};
 use quotum::cluster::frame::{Frames, MAX_PAYLOAD};
 use quotum::cluster::inbox::{Content, Inbox};
-use quotum::cluster::wire::{self, OLDEST_WIRE_VERSION, WIRE_VERSION};
+use quotum::cluster::wire;
 use quotum::config::pattern::Wildcard;
 use quotum::layer::parts::{Framing, JsonElider, MAX_INLINE, Operation, Profile, boundary, outline};
 use quotum::layer::{
@@ -39,19 +39,17 @@ pub fn frame(bytes: &[u8]) {
         assert_ne!(received.contact.from, US, "a received frame must not have our own id");
     }
     let payload = &bytes[..bytes.len().min(MAX_PAYLOAD)];
-    for version in OLDEST_WIRE_VERSION..=WIRE_VERSION {
-        let mut sealed = Frames::new(keys(), "test", PEER).seal(version, Some(US), NOW, None, [7; 24], payload);
-        if let Ok(received) = inbox.receive(&mut sealed, NOW) {
-            assert_eq!(received.contact, Contact { from: PEER, sent_at: NOW, echo: None });
-            if let Content::Messages(messages) = received.content {
-                assert!(!payload.is_empty() || messages.is_empty());
-            }
+    let mut sealed = Frames::new(keys(), "test", PEER).seal(Some(US), NOW, None, [7; 24], payload);
+    if let Ok(received) = inbox.receive(&mut sealed, NOW) {
+        assert_eq!(received.contact, Contact { from: PEER, sent_at: NOW, echo: None });
+        if let Content::Messages(messages) = received.content {
+            assert!(!payload.is_empty() || messages.is_empty());
         }
     }
 }
 
-/// Reassembles a sequence of fragments from several senders. Each record has one byte for the sender and wire version,
-/// two for the length, and then the payload. The result must never exceed the largest message that can be sent.
+/// Reassembles a sequence of fragments from several senders. Each record has one byte for the sender, two for the
+/// length, and then the payload. The result must never exceed the largest message that can be sent.
 pub fn fragment(bytes: &[u8]) {
     let (mut assembler, mut rest, mut now) = (Assembler::default(), bytes, NOW);
     while let Some(([sender, high, low], behind)) = rest.split_first_chunk::<3>() {
@@ -59,8 +57,8 @@ pub fn fragment(bytes: &[u8]) {
         let (payload, left) = behind.split_at(length);
         rest = left;
         now = now.next();
-        let (from, version) = (ReplicaId::from_bits((sender & 0x7f).into()), OLDEST_WIRE_VERSION + (sender >> 7));
-        if let Ok(Assembled::Whole(_, whole)) = assembler.accept(from, version, payload, now) {
+        let from = ReplicaId::from_bits((*sender).into());
+        if let Ok(Assembled::Whole(_, whole)) = assembler.accept(from, payload, now) {
             assert!(whole.len() <= MAX_SPLIT.max(payload.len()));
         }
     }
@@ -75,28 +73,17 @@ impl Clock for FixedClock {
     }
 }
 
-/// Decodes authenticated gossip messages (rows, rights requests, rosters) in each wire version. Decoded messages must
-/// round-trip through every version, and a ledger that receives them must keep working. SECURITY.md describes the
-/// damage that a lying peer can do.
+/// Decodes authenticated gossip messages. They must round-trip, and a ledger that receives them must keep working.
+/// SECURITY.md describes the damage that a lying peer can do.
 pub fn row(bytes: &[u8]) {
-    for version in OLDEST_WIRE_VERSION..=WIRE_VERSION {
-        let Ok(messages) = wire::decode(version, PEER, bytes) else { continue };
-        for other in OLDEST_WIRE_VERSION..=WIRE_VERSION {
-            let mut again = Vec::new();
-            wire::encode(other, PEER, &messages, &mut again);
-            // Older versions cannot encode messages that were added later.
-            let encodable = messages.iter().filter_map(|message| match message {
-                message if other > 2 => Some(message.clone()),
-                Message::RequestFor(_, request) => Some(Message::Request(*request)),
-                Message::Row(_) | Message::Request(_) | Message::Roster(_) => Some(message.clone()),
-                _ => None,
-            });
-            assert_eq!(wire::decode(other, PEER, &again), Ok(encodable.collect()));
-            // From version 3 on, the decoder skips unknown data, so the re-encoded bytes may differ.
-            assert!(other != version || again == bytes || version > 2);
-        }
-        receive(messages);
-    }
+    let Ok(messages) = wire::decode(PEER, bytes) else { return };
+
+    // The decoder skips unknown data, so only the messages can be compared, and not the bytes.
+    let mut again = Vec::new();
+    wire::encode(PEER, &messages, &mut again);
+    assert_eq!(wire::decode(PEER, &again).as_ref(), Ok(&messages));
+
+    receive(messages);
 }
 
 fn receive(messages: Vec<Message>) {

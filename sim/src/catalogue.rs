@@ -418,7 +418,7 @@ fn base_plan(seed: u64, rng: &mut Rng, slots: usize, window_s: u64) -> Plan {
         faults: Vec::new(),
         promise: Promise::Zero,
         keys: Vec::new(),
-        releases: Vec::new(),
+        withholding: Vec::new(),
         sealed: false,
         measure_from: None,
         finale: false,

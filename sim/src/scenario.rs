@@ -136,9 +136,9 @@ pub(crate) struct Plan {
     /// Entries of (time, gossip keys): from that time on, pods switch to those keys and encrypt with the first. If this
     /// is empty, all processes share one key.
     pub(crate) keys: Vec<(Micros, &'static [u8])>,
-    /// Entries of (time, gossip protocol version): a process that starts at or after that time supports versions up to
-    /// that one. A lower version simulates an earlier release. If this is empty, all processes run this release.
-    pub(crate) releases: Vec<(Micros, u8)>,
+    /// A process that starts in one of these periods withholds its additions from each new peer at first, as 0.8.0
+    /// does.
+    pub(crate) withholding: Vec<std::ops::Range<Micros>>,
     /// Whether gossip datagrams are really encrypted and decrypted. Otherwise they are only encoded and decoded.
     pub(crate) sealed: bool,
     /// Efficiency (admitted tokens relative to an ideal central counter) is measured over the whole windows that start

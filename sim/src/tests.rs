@@ -45,7 +45,7 @@ fn mixed_releases_pass_and_planted_bug_is_caught() {
     let upgrade = scenario("pods-upgrade").expect("it exists");
     in_parallel(
         2,
-        |number| run_seed(upgrade, 1, false, [None, Some(Canary::NewestToAll)][number]),
+        |number| run_seed(upgrade, 1, false, [None, Some(Canary::TransferUnderAnotherName)][number]),
         |number, result| {
             let outcome = result.unwrap_or_else(|violation| panic!("{number}: {violation:?}"));
             assert_eq!(outcome.violation.is_some(), number == 1, "{number}: {:?}", outcome.violation);

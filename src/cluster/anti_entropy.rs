@@ -2,7 +2,7 @@
 //!
 //! It is a second, slower path for *rosters* (a replica's list of members), *rows* (a replica's usage and transfer
 //! totals for one quota and window) and pauses. It is the only path for learned limits, absences, summaries of the
-//! config, clock steps and the announcement of the wire version.
+//! config and clock steps.
 //!
 //! This is the only module that uses chitchat directly. It returns bytes to send, accepts bytes from authenticated
 //! frames, and decodes the values that peers publish.
@@ -13,7 +13,7 @@
 //! Every chitchat key is fixed, ASCII and never deleted. A key that starts with a non-ASCII character panics every
 //! peer, and tombstone collection wipes a peer's map (docs/decisions/0001-chitchat-0.11.md).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::future::Future;
 use std::net::SocketAddr;
@@ -36,7 +36,7 @@ use super::pace::Pace;
 use super::shards::{self, Shards};
 use super::text;
 use super::values::{LearnedLimit, absences, absences_value, learned, learned_value, pauses, pauses_value};
-use super::wire::{self, OLDEST_WIRE_VERSION};
+use super::wire;
 use crate::ledger::{Absence, Configuration, LimitId, Message, ReplicaId, RosterMessage, Row, Timestamp};
 use crate::message::Endpoint;
 
@@ -69,8 +69,6 @@ pub(crate) struct Identity {
     pub(crate) cluster: String,
     pub(crate) me: ReplicaId,
     pub(crate) slot: Endpoint,
-    /// The newest wire version that this replica can read.
-    pub(crate) wire: u8,
 }
 
 /// An instance of the chitchat gossip library, which repairs lost updates. It is restarted if it stops.
@@ -136,11 +134,6 @@ pub(crate) struct PeerValues {
     pub(crate) absences: Vec<Absence>,
     /// Each peer's summary of its configured quotas, used to detect differences from ours.
     pub(crate) configured: Vec<(ReplicaId, Configuration)>,
-    /// The newest wire version that each known replica can read. Always complete, not a delta, because a replica may
-    /// become a peer some time after chitchat discovers it.
-    pub(crate) versions: BTreeMap<ReplicaId, u8>,
-    /// The replicas in `versions` whose release does not replicate usage.
-    pub(crate) earlier_releases: BTreeSet<ReplicaId>,
 }
 
 /// Output of the chitchat gossip library that the gossip loop must handle: a message to send, a stop or a restart.
@@ -288,17 +281,14 @@ impl AntiEntropy {
         }
         chitchat.self_node_state().set(LIMITS, limits_value(self.identity.me, &self.configured));
 
-        let peer_values = collect(&chitchat, &self.identity, &mut self.read);
+        let peer_values = collect(&chitchat, self.identity.me, &mut self.read);
 
-        // chitchat may slow down only while no value changes, and only if every peer expects that.
-        let states = chitchat.node_states();
-        let version_sum = states.values().map(|state| state.max_version()).fold(0, u64::wrapping_add);
-        let tolerant = states.iter().filter(|(_, state)| state.get(SLOWS_DOWN).is_some());
-        let tolerant = BTreeSet::from_iter(tolerant.filter_map(|(id, _)| replica_id(id)));
+        // chitchat may slow down only while no value changes.
+        let version_sum = chitchat.node_states().values().map(|state| state.max_version()).fold(0, u64::wrapping_add);
         self.pace.count_interval();
         let has_changed = self.version_sum != version_sum;
         self.version_sum = version_sum;
-        if has_changed || peers.iter().any(|(id, _)| !tolerant.contains(id)) {
+        if has_changed {
             self.pace.reset();
         }
 
@@ -380,16 +370,10 @@ impl AntiEntropy {
         }
     }
 
-    /// Returns the values that never change: this replica's name, its capabilities and its wire version.
+    /// Returns the values that never change: this replica's name and its announcements.
     fn metadata(&self) -> Vec<(String, String)> {
-        // Peers receive the values in this order, so one that has the wire version also has the announcement before it.
-        let Identity { slot, wire, .. } = &self.identity;
-        let usage = (*wire >= wire::ADDITIONS).then(|| (USAGE.into(), "1".into()));
-        [("node".into(), slot.node.to_string()), (SLOWS_DOWN.into(), "1".into())]
-            .into_iter()
-            .chain(usage)
-            .chain([(WIRE.into(), wire.to_string())])
-            .collect()
+        let node = [("node", &*self.identity.slot.node)];
+        node.into_iter().chain(ANNOUNCEMENTS).map(|(key, value)| (key.into(), value.into())).collect()
     }
 }
 
@@ -419,8 +403,7 @@ fn publish(chitchat: &mut Chitchat, roster: &RosterMessage, rows: &[Row], allowa
         published.roster = Some(roster.revision);
         let mut bytes = Vec::new();
         let message = Message::Roster(Arc::new(roster.clone()));
-        // Other replicas relay this value, so use the oldest wire version, which all of them can read.
-        wire::encode(OLDEST_WIRE_VERSION, roster.from, [&message], &mut bytes);
+        wire::encode(roster.from, [&message], &mut bytes);
         let text = text::encode(&bytes);
         if text.len() <= MAX_ROSTER_VALUE {
             published.roster_debt = text.len();
@@ -434,23 +417,13 @@ fn publish(chitchat: &mut Chitchat, roster: &RosterMessage, rows: &[Row], allowa
 }
 
 /// Returns the values that peers have published since the versions in `read`, and updates `read`.
-fn collect(chitchat: &Chitchat, us: &Identity, read: &mut BTreeMap<ChitchatId, u64>) -> PeerValues {
+fn collect(chitchat: &Chitchat, me: ReplicaId, read: &mut BTreeMap<ChitchatId, u64>) -> PeerValues {
     let mut peer_values = PeerValues::default();
     let mut latest_versions = BTreeMap::new();
     for (id, state) in chitchat.node_states() {
-        let Some(from) = replica_id(id).filter(|from| *from != us.me) else {
+        let Some(from) = replica_id(id).filter(|from| *from != me) else {
             continue;
         };
-
-        if let Some(announced) = state.get(WIRE) {
-            let version = announced.parse().unwrap_or(OLDEST_WIRE_VERSION);
-            // A replica can appear once per restart of its chitchat, each time announcing its wire version. If those
-            // disagree, one is false. Use the lowest, so that a false one can only make us write an older format.
-            peer_values.versions.entry(from).and_modify(|known| *known = version.min(*known)).or_insert(version);
-            if state.get(USAGE).is_none() {
-                peer_values.earlier_releases.insert(from);
-            }
-        }
 
         let before = read.get(id).copied().unwrap_or(0);
         latest_versions.insert(id.clone(), state.max_version());
@@ -464,7 +437,7 @@ fn collect(chitchat: &Chitchat, us: &Identity, read: &mut BTreeMap<ChitchatId, u
         let changed = state.key_values_including_deleted().filter(|(_, value)| value.version > since);
         for (key, value) in changed {
             if key == ROSTER || shards::is_shard(key) {
-                let decoded = messages(from, us.wire, &value.value);
+                let decoded = messages(from, &value.value);
                 peer_values.messages.extend(decoded.into_iter().map(|message| (from, message)));
             } else if key == PAUSES {
                 peer_values.pauses.extend(pauses(&value.value));
@@ -484,16 +457,12 @@ fn collect(chitchat: &Chitchat, us: &Identity, read: &mut BTreeMap<ChitchatId, u
 }
 
 /// Decodes a value published by `from`, keeping only that replica's own usage records and member list.
-///
-/// Values carry no wire version, so each version is tried in turn. That is unambiguous, because a record of one format
-/// is invalid in the other. The next release may publish in its oldest version, which is our newest.
-fn messages(from: ReplicaId, newest: u8, value: &str) -> Vec<Message> {
+fn messages(from: ReplicaId, value: &str) -> Vec<Message> {
     let Some(bytes) = text::decode(value) else {
         return Vec::new();
     };
 
-    let mut versions = OLDEST_WIRE_VERSION..=newest;
-    let mut messages = versions.find_map(|version| wire::decode(version, from, &bytes).ok()).unwrap_or_default();
+    let mut messages = wire::decode(from, &bytes).unwrap_or_default();
     messages.retain(|message| match message {
         Message::Row(row) => row.replica == from,
         Message::Roster(roster) => roster.from == from,
@@ -566,13 +535,9 @@ impl Socket for Channel {
     }
 }
 
-const WIRE: &str = "wire";
-
-/// Announces that a replica has the protocols for long per-caller windows and for slots.
-const USAGE: &str = "usage";
-
-/// Announces that a replica expects chitchat to slow down. Releases up to 0.5.0 would show their peers as dead.
-const SLOWS_DOWN: &str = "slows_down";
+/// The values from which a pod of 0.8.0 learns that it may send this replica every message, and slow chitchat down.
+/// They arrive in this order. With `wire` but no `usage`, that pod would leave this one out of budgets and slots.
+const ANNOUNCEMENTS: [(&str, &str); 3] = [("slows_down", "1"), ("usage", "1"), ("wire", "3")];
 
 const ROSTER: &str = "roster";
 
@@ -582,7 +547,7 @@ const LEARNED: &str = "learned";
 
 const ABSENT: &str = "absent";
 
-/// The machine's clock minus the replica's time, in decimal milliseconds. Releases up to 0.5.0 ignore it.
+/// The machine's clock minus the replica's time, in decimal milliseconds.
 const CLOCK_STEP: &str = "clock_step";
 
 const LIMITS: &str = "limits";

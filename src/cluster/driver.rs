@@ -28,7 +28,6 @@ use super::nonces::Nonces;
 use super::outbox::{Outbox, Parcel};
 use super::socket::{Datagrams, Net};
 use super::stats::Shared;
-use super::wire::ADDITIONS;
 use crate::ledger::{Contact, Directory, Message, Target, Tick};
 use crate::limiter::Limiter;
 use crate::log_throttle::LogThrottle;
@@ -315,10 +314,7 @@ impl<N: Net> GossipLoop<N> {
             self.expired = Expired::of(ledger.fleet(), now);
             let clocks = ledger.clocks_mut();
             self.parts.anti_entropy.exchange_clock_steps(clocks.step_ms, &mut clocks.peer_steps_ms);
-            ledger.handle_earlier_releases(&incoming.earlier_releases);
-            ledger.handle_versions(self.parts.outbox.newest(), &incoming.versions);
         });
-        self.parts.outbox.set_versions(incoming.versions);
 
         for (limit, until) in incoming.pauses {
             limiter.receive_pause(limit, until);
@@ -462,14 +458,6 @@ impl<N: Net> GossipLoop<N> {
 
         let (contact, _, messages) = received.ok()?;
         self.parts.outbox.heard(contact.from, contact.sent_at);
-        let is_addition =
-            |message: &Message| !matches!(message, Message::Row(_) | Message::Request(_) | Message::Roster(_));
-        if messages.iter().any(is_addition) {
-            // Only wire version 3 has this kind of message, so the peer can read that version. Its announcement through
-            // chitchat would take a second or two more, and until then we could not answer a new replica's requests for
-            // callers' quota.
-            self.parts.outbox.raise_version(contact.from, ADDITIONS);
-        }
         Some((contact, messages))
     }
 

@@ -115,21 +115,15 @@ pub enum Assembled {
 }
 
 impl Assembler {
-    /// Processes one payload, which was sent in wire version `version`.
+    /// Processes one payload.
     ///
     /// # Errors
     /// If its type is unknown, or it is a fragment that is malformed or inconsistent with earlier fragments of the
-    /// message, for example in its wire version.
-    pub fn accept(
-        &mut self,
-        from: ReplicaId,
-        version: u8,
-        payload: &[u8],
-        now: Timestamp,
-    ) -> Result<Assembled, Rejected> {
+    /// message.
+    pub fn accept(&mut self, from: ReplicaId, payload: &[u8], now: Timestamp) -> Result<Assembled, Rejected> {
         match payload {
             [] => Ok(Assembled::Empty),
-            [FRAGMENT_KIND, fragment @ ..] => self.accept_fragment(from, version, fragment, now),
+            [FRAGMENT_KIND, fragment @ ..] => self.accept_fragment(from, fragment, now),
             [kind, bytes @ ..] => {
                 let kind = Kind::from_byte(*kind).ok_or(Rejected::Payload)?;
                 Ok(Assembled::Whole(kind, bytes.to_vec()))
@@ -137,13 +131,7 @@ impl Assembler {
         }
     }
 
-    fn accept_fragment(
-        &mut self,
-        from: ReplicaId,
-        version: u8,
-        fragment: &[u8],
-        now: Timestamp,
-    ) -> Result<Assembled, Rejected> {
+    fn accept_fragment(&mut self, from: ReplicaId, fragment: &[u8], now: Timestamp) -> Result<Assembled, Rejected> {
         let Some(([kind, id @ .., index, count], part)) = fragment.split_first_chunk::<7>() else {
             return Err(Rejected::Fragment);
         };
@@ -166,13 +154,13 @@ impl Assembler {
             self.arrivals += 1;
             let arrival = self.arrivals;
             let parts = vec![None; count];
-            let partial = Partial { kind, version, arrival, since: now, missing: count, parts };
+            let partial = Partial { kind, arrival, since: now, missing: count, parts };
             self.partials.insert((from, id), partial);
         }
         let Some(partial) = self.partials.get_mut(&(from, id)) else {
             return Err(Rejected::Fragment);
         };
-        if (partial.kind, partial.version, partial.parts.len()) != (kind, version, count) {
+        if partial.kind != kind || partial.parts.len() != count {
             return Err(Rejected::Fragment);
         }
 
@@ -213,7 +201,6 @@ impl Assembler {
 #[derive(Debug)]
 struct Partial {
     kind: Kind,
-    version: u8,
     arrival: u64,
     since: Timestamp,
     missing: usize,

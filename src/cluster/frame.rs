@@ -14,17 +14,23 @@
 //!
 //! Everything before the bar is the header, which is authenticated but not encrypted. Integers are big-endian. A
 //! receiver of zero means any replica at that address. `echo` is the send time of the latest frame received from the
-//! receiver, or zero if there was none. The header layout is the same in every version, and `version` applies to the
-//! payload.
+//! receiver, or zero if there was none.
 
 use std::fmt;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use chacha20poly1305::aead::AeadInOut;
 use chacha20poly1305::{KeyInit, Tag, XChaCha20Poly1305, XNonce};
 
-use super::wire::{OLDEST_WIRE_VERSION, WIRE_VERSION};
 use crate::ledger::{Contact, EPSILON, LimitId, ReplicaId, Timestamp};
+
+/// The version in the header of every frame that is sent. New messages are additions, which need no new version
+/// (docs/decisions/0016).
+pub const WIRE_VERSION: u8 = 3;
+
+/// The versions that are accepted. Pods of 0.8.0 send version 1 to a new peer, and in every frame of chitchat.
+const ACCEPTED_VERSIONS: RangeInclusive<u8> = 1..=WIRE_VERSION;
 
 /// Maximum datagram size in bytes. It fits through overlay networks and tunnels without IP fragmentation, because they
 /// tend to lose IP fragments.
@@ -174,7 +180,6 @@ pub struct Frames {
     keys: KeyRing,
     cluster: u64,
     me: ReplicaId,
-    newest: u8,
 }
 
 impl Frames {
@@ -182,14 +187,7 @@ impl Frames {
     pub fn new(keys: KeyRing, cluster: &str, me: ReplicaId) -> Self {
         // Frames carry a hash of the cluster's name. Any hash that is stable across releases would do, so reuse the one
         // for limit names.
-        Self { keys, cluster: LimitId::of(cluster).bits(), me, newest: WIRE_VERSION }
-    }
-
-    /// Limits the wire versions that are accepted to `newest` and below, to imitate an older release.
-    #[must_use]
-    pub const fn up_to(mut self, newest: u8) -> Self {
-        self.newest = newest;
-        self
+        Self { keys, cluster: LimitId::of(cluster).bits(), me }
     }
 
     /// Replaces the key ring.
@@ -197,13 +195,12 @@ impl Frames {
         self.keys = keys;
     }
 
-    /// Builds an encrypted frame from a payload of wire version `version`.
+    /// Builds an encrypted frame from a payload.
     ///
     /// If `to` is `None`, any replica at the address accepts the frame. Split payloads over [`MAX_PAYLOAD`] first,
     /// because receivers reject oversized frames.
     pub fn seal(
         &self,
-        version: u8,
         to: Option<ReplicaId>,
         sent_at: Timestamp,
         echo: Option<Timestamp>,
@@ -213,7 +210,7 @@ impl Frames {
         let (key_id, cipher) = &self.keys.keys[0];
         let mut frame = Vec::with_capacity(payload.len() + OVERHEAD);
         frame.extend_from_slice(&MAGIC);
-        frame.push(version);
+        frame.push(WIRE_VERSION);
         frame.extend_from_slice(&key_id.0);
         frame.extend_from_slice(&self.cluster.to_be_bytes());
         frame.extend_from_slice(&self.me.bits().to_be_bytes());
@@ -247,7 +244,7 @@ impl Frames {
             return Err(Rejected::Truncated);
         };
         let fields = Fields::read(header);
-        if !(OLDEST_WIRE_VERSION..=self.newest).contains(&fields.version) {
+        if !ACCEPTED_VERSIONS.contains(&fields.version) {
             return Err(Rejected::Version);
         }
 
@@ -259,7 +256,7 @@ impl Frames {
         self.check(&fields, now)?;
 
         let contact = Contact { from: fields.sender, sent_at: fields.sent_at, echo: fields.echo };
-        Ok(Opened { contact, to: fields.receiver, version: fields.version, payload })
+        Ok(Opened { contact, to: fields.receiver, payload })
     }
 
     fn decrypt(&self, fields: &Fields, header: &[u8], payload: &mut [u8], tag: &[u8]) -> Result<(), Rejected> {
@@ -326,8 +323,6 @@ pub struct Opened<'a> {
     pub contact: Contact,
     /// The intended receiver, or `None` for any replica at this address.
     pub to: Option<ReplicaId>,
-    /// The wire version of the payload.
-    pub version: u8,
     /// The decrypted payload. Empty in a heartbeat.
     pub payload: &'a [u8],
 }

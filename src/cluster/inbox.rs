@@ -35,11 +35,11 @@ impl Inbox {
         let opened = self.frames.open(datagram, now)?;
         let contact = opened.contact;
         let kind = fragment::kind(opened.payload);
-        let content = match self.assembler.accept(contact.from, opened.version, opened.payload, now)? {
+        let content = match self.assembler.accept(contact.from, opened.payload, now)? {
             Assembled::Empty | Assembled::Partial => Content::Nothing,
             Assembled::Whole(Kind::Chitchat, bytes) => Content::Chitchat(bytes),
             Assembled::Whole(Kind::Messages, bytes) => {
-                let messages = wire::decode(opened.version, contact.from, &bytes);
+                let messages = wire::decode(contact.from, &bytes);
                 Content::Messages(messages.map_err(|_| Rejected::Payload)?)
             }
         };
@@ -76,7 +76,6 @@ mod tests {
     use proptest::prelude::*;
 
     use super::super::outbox::Outbox;
-    use super::super::wire::{OLDEST_WIRE_VERSION, WIRE_VERSION};
     use super::*;
     use crate::ledger::{Member, ReplicaId, RosterMessage, Target, Transmit};
     use crate::message::Endpoint;
@@ -103,10 +102,9 @@ mod tests {
     }
 
     /// Returns the datagrams in which the peer sends us a roster with this many members.
-    fn datagrams(members: u128, version: u8, sent_at: Timestamp) -> Vec<Vec<u8>> {
-        let mut outbox = Outbox::new(PEER, WIRE_VERSION);
+    fn datagrams(members: u128, sent_at: Timestamp) -> Vec<Vec<u8>> {
+        let mut outbox = Outbox::new(PEER);
         outbox.set_peers(&[(US, ([10, 0, 0, 2], 7946).into())]);
-        outbox.set_versions([(US, version)]);
         let parcels = outbox.pack([Transmit { to: Target::Replica(US), message: roster(members) }]);
         let nonces = (0u8..).map(|count| [count; 24]);
         parcels.iter().zip(nonces).map(|(parcel, nonce)| parcel.seal(&frames(PEER), sent_at, nonce)).collect()
@@ -115,7 +113,7 @@ mod tests {
     #[test]
     fn a_heartbeat_is_a_contact_without_content() {
         let mut inbox = Inbox::new(frames(US));
-        let mut beat = frames(PEER).seal(WIRE_VERSION, Some(US), NOW, None, [0; 24], &[]);
+        let mut beat = frames(PEER).seal(Some(US), NOW, None, [0; 24], &[]);
         let contact = Contact { from: PEER, sent_at: NOW, echo: None };
         assert_eq!(inbox.receive(&mut beat, NOW), Ok(Received { contact, kind: None, content: Content::Nothing }));
     }
@@ -124,7 +122,7 @@ mod tests {
     fn authentic_but_malformed_payload_is_rejected() {
         let mut inbox = Inbox::new(frames(US));
         for payload in [&[1, 99][..], &[3], &[1, 1, 2, 3]] {
-            let mut frame = frames(PEER).seal(WIRE_VERSION, Some(US), NOW, None, [0; 24], payload);
+            let mut frame = frames(PEER).seal(Some(US), NOW, None, [0; 24], payload);
             assert_eq!(inbox.receive(&mut frame, NOW), Err(Rejected::Payload));
         }
     }
@@ -133,7 +131,7 @@ mod tests {
     fn replayed_datagrams_are_rejected_as_old() {
         let mut inbox = Inbox::new(frames(US));
         let later = NOW.plus(super::super::frame::MAX_AGE).next();
-        for mut datagram in datagrams(100, OLDEST_WIRE_VERSION, NOW) {
+        for mut datagram in datagrams(100, NOW) {
             assert_eq!(inbox.receive(&mut datagram, later), Err(Rejected::Old));
         }
     }
@@ -144,11 +142,10 @@ mod tests {
         #[test]
         fn lost_repeated_and_reordered_datagrams_give_the_roster_or_nothing(
             members in 50u128..400,
-            version in OLDEST_WIRE_VERSION..=WIRE_VERSION,
             order in proptest::collection::vec(any::<prop::sample::Index>(), 1..60),
         ) {
             let mut inbox = Inbox::new(frames(US));
-            let sent = datagrams(members, version, NOW);
+            let sent = datagrams(members, NOW);
             prop_assert!(sent.len() > 1);
             let mut missing: std::collections::BTreeSet<_> = (0..sent.len()).collect();
             for index in order {

@@ -3,10 +3,6 @@
 use super::{text, wire};
 use crate::ledger::{Configuration, Key, MAX_TOLD, Message, ReplicaId, Row, Timestamp, WindowId};
 
-/// The wire version in which quotas are encoded in the `limits` value. Every release that knows that value can read
-/// this version.
-const LIMITS_VERSION: u8 = 2;
-
 /// Encodes the `limits` value, which lets peers compare their configured quotas with ours. It has a one-byte index and
 /// a four-byte hash per group of limits, then a dot, then each quota as a usage record with zero counts.
 pub(super) fn limits_value(me: ReplicaId, configured: &Configuration) -> String {
@@ -19,6 +15,7 @@ pub(super) fn limits_value(me: ReplicaId, configured: &Configuration) -> String 
             reserved: 0,
             refunded: 0,
             given: Vec::new(),
+            is_settled: false,
             spendable: 0,
             demand: 0,
             typical: 0,
@@ -26,7 +23,7 @@ pub(super) fn limits_value(me: ReplicaId, configured: &Configuration) -> String 
     });
     let rows: Vec<Message> = rows.collect();
     let mut bytes = Vec::new();
-    wire::encode(LIMITS_VERSION, me, &rows, &mut bytes);
+    wire::encode(me, &rows, &mut bytes);
 
     let parts = configured.parts.iter().flat_map(|(part, hash)| [*part].into_iter().chain(hash.to_le_bytes()));
     format!("{}.{}", text::encode(&parts.collect::<Vec<_>>()), text::encode(&bytes))
@@ -42,7 +39,7 @@ pub(super) fn decode_limits(from: ReplicaId, value: &str) -> Option<Configuratio
     let (parts, []) = parts.as_chunks::<5>() else { return None };
     let parts = parts.iter().map(|[part, hash @ ..]| (*part, u32::from_le_bytes(*hash))).collect();
 
-    let rows = wire::decode(LIMITS_VERSION, from, &rows).ok()?;
+    let rows = wire::decode(from, &rows).ok()?;
     let quotas = rows.into_iter().filter_map(|message| match message {
         Message::Row(row) => Some(row.key),
         _ => None,

@@ -36,7 +36,6 @@ mod values;
 #[doc(hidden)]
 pub mod wire;
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
 use std::net::{Ipv6Addr, SocketAddr};
@@ -66,7 +65,6 @@ use self::outbox::Outbox;
 #[doc(hidden)]
 pub use self::stats::ClusterStats;
 use self::stats::Shared;
-use self::wire::{OLDEST_WIRE_VERSION, WIRE_VERSION};
 use crate::ledger::{Directory, FirstWindow, JoinedBefore, OnSilence, ReplicaId, RosterSettings};
 use crate::limiter::Limiter;
 use crate::message::Endpoint;
@@ -102,10 +100,6 @@ pub struct ClusterConfig {
     /// How the first pod of a fleet treats the window that is already in progress when it starts. Default
     /// [`FirstWindow::Admit`].
     pub first_window: FirstWindow,
-    /// The newest wire version that this pod reads, writes and announces, from [`OLDEST_WIRE_VERSION`] to
-    /// [`WIRE_VERSION`] (the default). A lower value imitates an older release, for tests of rolling updates. It is not
-    /// needed otherwise, because pods negotiate the version with each peer.
-    pub wire: u8,
 }
 
 impl ClusterConfig {
@@ -125,7 +119,6 @@ impl ClusterConfig {
             on_silence: roster.on_silence,
             patience: roster.patience,
             first_window: roster.first_window,
-            wire: WIRE_VERSION,
         }
     }
 
@@ -140,17 +133,14 @@ impl ClusterConfig {
     /// Validates the settings that can be checked without binding a port.
     ///
     /// # Errors
-    /// If the node name, gossip interval or wire version is out of range, if `listen` has port 0 with a static seed
-    /// list, or if it is not a loopback address and neither a key nor `insecure` is set.
+    /// If the node name or the gossip interval is out of range, if `listen` has port 0 with a static seed list, or
+    /// if it is not a loopback address and neither a key nor `insecure` is set.
     pub fn check(&self) -> Result<(), JoinError> {
         if self.node.is_empty() || self.node.len() > Endpoint::MAX_NODE {
             return Err(JoinError::Node);
         }
         if !(MIN_INTERVAL..=MAX_INTERVAL).contains(&self.interval) {
             return Err(JoinError::Interval(self.interval));
-        }
-        if !(OLDEST_WIRE_VERSION..=WIRE_VERSION).contains(&self.wire) {
-            return Err(JoinError::Wire(self.wire));
         }
         if matches!(self.seeds, Seeds::Static(_)) && self.listen.port() == 0 {
             return Err(SeedError::ListenPort.into());
@@ -186,9 +176,6 @@ pub enum JoinError {
     /// The configured gossip interval is out of range.
     #[error("the gossip interval {0:?} is not between 10 ms and 10 s. The default is 100ms")]
     Interval(Duration),
-    /// This release does not support the configured wire version.
-    #[error("wire version {0} is not supported. This release supports {OLDEST_WIRE_VERSION} to {WIRE_VERSION}")]
-    Wire(u8),
     /// The seeds are invalid.
     #[error(transparent)]
     Seeds(#[from] SeedError),
@@ -302,19 +289,18 @@ impl Cluster {
         // With port 0 the system picks any free port, so binding it does not prove that an earlier process is dead.
         let slot =
             Endpoint { node: config.node.as_str().into(), addr: advertise, exclusive: config.listen.port() != 0 };
-        limiter.with_ledger(|ledger, _| ledger.handle_versions(config.wire, &BTreeMap::new()));
         limiter.attach(me, slot.clone(), config.roster(discovery.directory()), config.interval)?;
         limiter.with_ledger(|ledger, now| ledger.handle_names(discovery.names(), now));
 
-        let frames = Frames::new(config.keys.clone(), &config.cluster, me).up_to(config.wire);
-        let identity = Identity { cluster: config.cluster.clone(), me, slot, wire: config.wire };
+        let frames = Frames::new(config.keys.clone(), &config.cluster, me);
+        let identity = Identity { cluster: config.cluster.clone(), me, slot };
         let shared = Arc::new(Shared::default());
         let (commands, received) = mpsc::channel(COMMANDS);
         let (keys, changed) = watch::channel(config.keys);
         let run = GossipLoop::<N>::new(driver::Parts {
             limiter: limiter.clone(),
             interval: config.interval,
-            outbox: Outbox::new(me, config.wire),
+            outbox: Outbox::new(me),
             advertise,
             socket,
             inbox: Inbox::new(frames.clone()),

@@ -6,14 +6,13 @@
 //! - Every live peer gets a frame at least every [`HEARTBEAT_TICKS`] ticks, so silence indicates a failure. The frame
 //!   echoes the send time of that peer's latest frame, as an acknowledgement.
 //! - Every payload fits in a frame.
-//! - A payload uses either a wire version that its receiver has announced or the oldest one, which every release reads.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use super::fragment::{self, Kind};
 use super::frame::{Frames, MAX_PAYLOAD, Nonce};
-use super::wire::{OLDEST_WIRE_VERSION, Writer};
+use super::wire::Writer;
 use crate::ledger::{Message, ReplicaId, Target, Timestamp, Transmit};
 
 /// A peer that was sent nothing for this many ticks gets an empty frame as a heartbeat. With 100 ms ticks that costs
@@ -33,8 +32,6 @@ pub struct Parcel {
     pub receiver: Option<ReplicaId>,
     /// The send time of the latest frame received from that replica. Echoing it confirms that its frames arrive.
     pub echo: Option<Timestamp>,
-    /// The wire version of the payload.
-    pub version: u8,
     /// The plaintext payload.
     pub payload: Vec<u8>,
 }
@@ -42,16 +39,14 @@ pub struct Parcel {
 impl Parcel {
     /// Encrypts the payload and returns the datagram.
     pub fn seal(&self, frames: &Frames, sent_at: Timestamp, nonce: Nonce) -> Vec<u8> {
-        frames.seal(self.version, self.receiver, sent_at, self.echo, nonce, &self.payload)
+        frames.seal(self.receiver, sent_at, self.echo, nonce, &self.payload)
     }
 }
 
-/// Packs messages for peers, and tracks each peer's wire version and latest send time.
+/// Packs messages for peers, and tracks each peer's latest send time.
 #[derive(Debug)]
 pub struct Outbox {
     me: ReplicaId,
-    /// The newest wire version that this replica writes.
-    newest: u8,
     peers: BTreeMap<ReplicaId, Peer>,
     /// Addresses of replicas that are not peers but still get messages, because they are leaving.
     others: BTreeMap<ReplicaId, SocketAddr>,
@@ -63,22 +58,9 @@ pub struct Outbox {
 }
 
 impl Outbox {
-    /// Creates an outbox without peers for replica `me`. It writes no wire version above `newest`.
-    pub fn new(me: ReplicaId, newest: u8) -> Self {
-        Self {
-            me,
-            newest,
-            peers: BTreeMap::new(),
-            others: BTreeMap::new(),
-            heard: BTreeMap::new(),
-            fragments: 0,
-            unsent: 0,
-        }
-    }
-
-    /// Returns the newest wire version that this replica writes.
-    pub const fn newest(&self) -> u8 {
-        self.newest
+    /// Creates an outbox without peers for replica `me`.
+    pub fn new(me: ReplicaId) -> Self {
+        Self { me, peers: BTreeMap::new(), others: BTreeMap::new(), heard: BTreeMap::new(), fragments: 0, unsent: 0 }
     }
 
     /// Records the arrival of a frame that `from` sent at `sent_at`.
@@ -104,30 +86,10 @@ impl Outbox {
 
         let before = std::mem::take(&mut self.peers);
         let peers = peers.iter().map(|(id, addr)| {
-            // A new peer has not announced a version yet. A restarted process counts as a new peer.
-            let (idle, version) = before.get(id).map_or((0, OLDEST_WIRE_VERSION), |peer| (peer.idle, peer.version));
-            (*id, Peer { addr: *addr, idle, version })
+            let idle = before.get(id).map_or(0, |peer| peer.idle);
+            (*id, Peer { addr: *addr, idle })
         });
         self.peers = peers.collect();
-    }
-
-    /// Records the newest wire version that each replica has announced. Replicas that are not peers yet are skipped,
-    /// which is safe because announcements are repeated.
-    ///
-    /// The values come from gossip, so they are clamped to the versions that this replica writes.
-    pub fn set_versions(&mut self, announced: impl IntoIterator<Item = (ReplicaId, u8)>) {
-        for (id, version) in announced {
-            if let Some(peer) = self.peers.get_mut(&id) {
-                peer.version = version.clamp(OLDEST_WIRE_VERSION, self.newest);
-            }
-        }
-    }
-
-    /// Raises a peer's wire version after it has sent a message that only exists from `version` on.
-    pub fn raise_version(&mut self, from: ReplicaId, version: u8) {
-        if let Some(peer) = self.peers.get_mut(&from) {
-            peer.version = peer.version.max(version).min(self.newest);
-        }
     }
 
     /// Adds the address of a replica that is not a peer, until the next [`Outbox::set_peers`]. `find` is not called for
@@ -155,23 +117,22 @@ impl Outbox {
                 continue;
             }
 
-            let mut fragments_by_version: BTreeMap<u8, Vec<Vec<u8>>> = BTreeMap::new();
+            let mut fragments: Option<Vec<Vec<u8>>> = None;
             for destination in destinations {
                 if packing.add(destination, &transmit.message) {
                     continue;
                 }
-                // The message is too large for one datagram. Fragment it once per wire version, and reuse the fragments
-                // for all such destinations, because a fragment's message id must identify one encoding.
-                let payloads = fragments_by_version.entry(destination.version).or_insert_with(|| {
+                // The message is too large for one datagram. Fragment it once for all destinations.
+                let payloads = fragments.get_or_insert_with(|| {
                     let mut bytes = Vec::new();
-                    Writer::new(destination.version, self.me).write(&transmit.message, &mut bytes);
+                    Writer::new(self.me).write(&transmit.message, &mut bytes);
                     self.fragments = self.fragments.wrapping_add(1);
                     fragment::split(Kind::Messages, self.fragments, &bytes).unwrap_or_default()
                 });
                 packing.add_all(destination, payloads);
             }
             // A message has no fragments if it is too long to be split.
-            if fragments_by_version.values().any(Vec::is_empty) {
+            if fragments.is_some_and(|payloads| payloads.is_empty()) {
                 self.unsent += 1;
             }
         }
@@ -182,16 +143,15 @@ impl Outbox {
                 peer.idle = 0;
             }
             let echo = destination.receiver.and_then(|id| self.heard.get(&id).copied());
-            let Destination { addr: to, receiver, version } = destination;
-            parcels.extend(payloads.into_iter().map(|payload| Parcel { to, receiver, echo, version, payload }));
+            let Destination { addr: to, receiver } = destination;
+            parcels.extend(payloads.into_iter().map(|payload| Parcel { to, receiver, echo, payload }));
         }
         parcels
     }
 
     /// Packs a message of the chitchat gossip library for whichever replica is at the address.
     ///
-    /// The receiver is unknown, so the frame uses the oldest wire version, acknowledges none of the receiver's frames,
-    /// and does not replace a heartbeat.
+    /// The receiver is unknown, so the frame acknowledges none of its frames, and does not replace a heartbeat.
     pub fn pack_chitchat(&mut self, to: SocketAddr, bytes: &[u8]) -> Vec<Parcel> {
         self.fragments = self.fragments.wrapping_add(1);
         let payloads = fragment::split(Kind::Chitchat, self.fragments, bytes);
@@ -200,10 +160,7 @@ impl Outbox {
             Vec::new()
         });
 
-        payloads
-            .into_iter()
-            .map(|payload| Parcel { to, receiver: None, echo: None, version: OLDEST_WIRE_VERSION, payload })
-            .collect()
+        payloads.into_iter().map(|payload| Parcel { to, receiver: None, echo: None, payload }).collect()
     }
 
     /// Ends a tick. Returns a heartbeat for every peer that has not been sent anything recently.
@@ -214,9 +171,8 @@ impl Outbox {
             if peer.idle >= HEARTBEAT_TICKS {
                 peer.idle = 0;
                 let echo = self.heard.get(id).copied();
-                let version = peer.version;
                 let payload = Vec::new();
-                parcels.push(Parcel { to: peer.addr, receiver: Some(*id), echo, version, payload });
+                parcels.push(Parcel { to: peer.addr, receiver: Some(*id), echo, payload });
             }
         }
         parcels
@@ -229,13 +185,14 @@ impl Outbox {
 
     fn destinations(&self, target: Target) -> Vec<Destination> {
         match target {
-            Target::Everyone => self.peers.iter().map(|(id, peer)| Destination::of_peer(*id, peer)).collect(),
-            Target::Replica(id) => {
-                let peer = self.peers.get(&id).map(|peer| Destination::of_peer(id, peer));
-                let other = self.others.get(&id).map(|addr| Destination::unknown_version(Some(id), *addr));
-                peer.or(other).into_iter().collect()
+            Target::Everyone => {
+                self.peers.iter().map(|(id, peer)| Destination { receiver: Some(*id), addr: peer.addr }).collect()
             }
-            Target::Address(addr) => vec![Destination::unknown_version(None, addr)],
+            Target::Replica(id) => {
+                let addr = self.peers.get(&id).map(|peer| peer.addr).or_else(|| self.others.get(&id).copied());
+                Vec::from_iter(addr.map(|addr| Destination { receiver: Some(id), addr }))
+            }
+            Target::Address(addr) => vec![Destination { receiver: None, addr }],
         }
     }
 }
@@ -245,8 +202,6 @@ struct Peer {
     addr: SocketAddr,
     /// Ticks since a frame was last addressed to this peer. At [`HEARTBEAT_TICKS`] it gets a heartbeat.
     idle: u32,
-    /// The wire version used for this peer.
-    version: u8,
 }
 
 /// The destination of a payload. Ordered, so that a simulator seed always gives the same order of datagrams.
@@ -254,18 +209,6 @@ struct Peer {
 struct Destination {
     receiver: Option<ReplicaId>,
     addr: SocketAddr,
-    version: u8,
-}
-
-impl Destination {
-    fn of_peer(id: ReplicaId, peer: &Peer) -> Self {
-        Self { receiver: Some(id), addr: peer.addr, version: peer.version }
-    }
-
-    /// Returns the destination of a replica whose wire version is not known.
-    fn unknown_version(receiver: Option<ReplicaId>, addr: SocketAddr) -> Self {
-        Self { receiver, addr, version: OLDEST_WIRE_VERSION }
-    }
 }
 
 /// The payloads being built for each destination: the full ones, and one that may have space left.
@@ -283,12 +226,12 @@ impl Packing {
 
     /// Adds a message. Returns false if it is too large for a single payload.
     fn add(&mut self, destination: Destination, message: &Message) -> bool {
-        let open = self.open.entry(destination).or_insert_with(|| Open::new(destination.version, self.me));
+        let open = self.open.entry(destination).or_insert_with(|| Open::new(self.me));
         if open.add(message) {
             return true;
         }
 
-        let mut next = Open::new(destination.version, self.me);
+        let mut next = Open::new(self.me);
         if !next.add(message) {
             return false;
         }
@@ -321,8 +264,8 @@ struct Open {
 }
 
 impl Open {
-    fn new(version: u8, me: ReplicaId) -> Self {
-        Self { writer: Writer::new(version, me), payload: vec![Kind::Messages as u8] }
+    fn new(me: ReplicaId) -> Self {
+        Self { writer: Writer::new(me), payload: vec![Kind::Messages as u8] }
     }
 
     /// Adds a message, if it fits.

@@ -11,7 +11,7 @@
 use std::time::Duration;
 
 use super::text;
-use super::wire::{self, OLDEST_WIRE_VERSION};
+use super::wire::Writer;
 use crate::ledger::{Key, Message, ReplicaId, Row, WindowId};
 
 /// Number of gossiped key-value entries over which the usage records (rows) are spread. An entry is resent whole when
@@ -130,11 +130,11 @@ fn value(rows: &mut [&Row], first: Option<RowId>) -> (String, Option<RowId>) {
     rows.sort_by_key(|row| row_id(row));
     let begin = first.map_or(0, |first| rows.partition_point(|row| row_id(row) < first));
 
+    let Some(mut writer) = rows.first().map(|row| Writer::new(row.replica)) else { return (String::new(), None) };
     let mut bytes = Vec::new();
     for row in rows[begin..].iter().chain(&rows[..begin]) {
         let before = bytes.len();
-        // Other replicas relay these values, so use the oldest wire version, which all of them can read.
-        wire::encode(OLDEST_WIRE_VERSION, row.replica, [&Message::Row((*row).clone())], &mut bytes);
+        writer.write(&Message::Row((*row).clone()), &mut bytes);
         // The first row is always included, so that the rotation advances.
         if text::encoded_len(bytes.len()) > MAX_SHARD && before > 0 {
             bytes.truncate(before);

@@ -11,8 +11,8 @@ use crate::message::debt::DebtMessage;
 use crate::message::{Message, ReplicaId, Seat, Target};
 use crate::quota::{Key, MAX_LEAD, Timestamp, Unit};
 
-/// How long a new replica waits to learn its peers' protocol versions, and which departed replicas' per-caller quota
-/// they took over, before it reports ready anyway. Gossip normally delivers both within a second or two.
+/// How long a new replica waits to learn which departed replicas' per-caller quota its peers took over, before it
+/// reports ready anyway. They normally reply within a second.
 pub(crate) const STARTUP_WAIT: Duration = Duration::from_secs(10);
 
 /// Delay between two batches of callers that a leaving replica hands off to a peer.
@@ -43,58 +43,38 @@ pub(crate) struct CallerWork {
 const TAKEOVER_REPEAT: Duration = Duration::from_millis(200);
 
 impl Ledger {
-    /// Records the newest wire version that this replica and each peer support. A replica whose version predates
-    /// per-caller limits gets no share of them and is never asked for their quota.
-    pub fn handle_versions(&mut self, own: u8, others: &BTreeMap<ReplicaId, u8>) {
-        self.mailbox.set_versions(own, others);
-        self.fleet.support.assume(others.keys().map(|id| (*id, self.mailbox.is_supported_by(*id) == Some(true))));
-    }
-
-    /// Returns whether this replica has just started and still lacks what it needs to serve per-caller limits: which
-    /// peers support them, and which departed replicas those peers took over. Until then it could not locate some
-    /// callers' quota and would reject their requests.
+    /// Returns whether this replica has just started, and does not know yet which departed replicas its peers took
+    /// over. Until then it could not locate some callers' quota and would reject their requests.
     pub(crate) fn awaits_peer_details(&self, now: Timestamp) -> bool {
         if now.since(self.fleet.roster.me().started()) >= STARTUP_WAIT || !self.mailbox.has_caller_limits() {
             return false;
         }
 
         let mut peers = self.fleet.roster.peers().map(|(id, _)| id).filter(|id| self.fleet.is_reachable(*id, now));
-        peers.any(|id| match self.mailbox.is_supported_by(id) {
-            None => true,
-            Some(is_supported) => is_supported && !self.mailbox.has_reported_takeovers(id),
-        })
+        peers.any(|id| !self.mailbox.has_reported_takeovers(id))
     }
 
     /// Returns a snapshot of the members and their reachability, by which per-caller limits are split. It is valid for
     /// windows that start no later than `start`.
     pub(crate) fn snapshot(&mut self, start: Timestamp, now: Timestamp) -> Snapshot {
         let now = self.fleet.time.advance(now);
-        let takes_part = self.mailbox.takes_part();
         // Members may be fixed at most `MAX_LEAD` ahead. The floors of new replicas rely on that bound.
-        let mut fleet = self.fleet.roster.snapshot(start.min(now.plus(MAX_LEAD)), takes_part, now);
+        let mut fleet = self.fleet.roster.snapshot(start.min(now.plus(MAX_LEAD)), now);
         // The snapshot fixes the members of these windows. Persist that before any share of them can be spent, so that
         // a restarted process does not take the same shares again.
         self.deployments.store_frozen(&mut self.fleet, fleet.frozen(), now);
 
-        // A peer whose release lacks per-caller limits takes no share, and is left out. One whose release is not known
-        // yet is counted, but not contacted.
-        fleet.set_contacts(
-            |id| match self.mailbox.is_supported_by(id) {
-                Some(false) => None,
-                reads => {
-                    let has_handed_off =
-                        self.fleet.roster.is_gone(id) && self.mailbox.handoff_targets().contains_key(&id);
-                    Some(takes_part && reads.is_some() && self.fleet.is_reachable(id, now) && !has_handed_off)
-                }
-            },
-            self.mailbox.handoff_targets(),
-        );
+        let handoff_targets = self.mailbox.handoff_targets();
+        let has_handed_off = |id| self.fleet.roster.is_gone(id) && handoff_targets.contains_key(&id);
+        fleet.set_contacts(|id| self.fleet.is_reachable(id, now) && !has_handed_off(id), handoff_targets);
 
-        // Nobody reports the usage of a leaving peer whose release is unknown, or whose handoff is still in transit.
+        // Nobody reports the usage that is part of a handoff in transit. A new peer may be in such a handoff, until it
+        // has said whose quota it holds.
         let is_in_transit = now < self.mailbox.last_handoff().plus(HANDOFF_TIME);
         fleet.delay_takeover_for(|id| {
-            let is_handing_off = is_in_transit && self.mailbox.handoff_targets().contains_key(&id);
-            (is_handing_off || self.mailbox.is_supported_by(id).is_none()) && self.fleet.is_reachable(id, now)
+            let is_handing_off = is_in_transit && handoff_targets.contains_key(&id);
+            let is_awaited = self.fleet.peers.is_new(id, self.fleet.time) && !self.mailbox.has_reported_takeovers(id);
+            (is_handing_off || is_awaited) && self.fleet.is_reachable(id, now)
         });
 
         fleet.round_trip = self.fleet.slowest_link(now);
@@ -135,15 +115,9 @@ impl Ledger {
 
             // Ids sort by start time, so the highest is the newest peer.
             let peers = self.fleet.roster.peers().map(|(id, _)| id);
-            let target = peers
-                .filter(|id| self.mailbox.is_supported_by(*id) == Some(true) && self.fleet.is_reachable(*id, now))
-                .max();
-            let target = match target {
-                Some(target) if self.mailbox.takes_part() => target,
-                _ => {
-                    self.mailbox.set_handed_over(true); // There is no peer to hand off to.
-                    return;
-                }
+            let Some(target) = peers.filter(|id| self.fleet.is_reachable(*id, now)).max() else {
+                self.mailbox.set_handed_over(true); // There is no peer to hand off to.
+                return;
             };
 
             // Windows that have already ended need no assignment.
@@ -248,7 +222,7 @@ impl Ledger {
     /// Sends a message about a caller's debt to all peers.
     pub(crate) fn send_debt(&mut self, message: DebtMessage) {
         if self.fleet.attached {
-            self.fleet.send(Target::Everyone, Message::from_debt(&message.encode()));
+            self.fleet.send(Target::Everyone, Message::Debt(message));
         }
     }
 

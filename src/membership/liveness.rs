@@ -16,6 +16,9 @@ use crate::quota::{EPSILON, Timestamp};
 /// second tick, so this means three missed frames in a row.
 const REACHABLE_TICKS: u32 = 6;
 
+/// The number of ticks after its first frame in which a peer is new: 2 s by default.
+const NEW_TICKS: u32 = 20;
+
 /// How long to remember that an address sent a frame that could not be decrypted or decoded. A peer that gets no reply
 /// retries once a second, so the record does not expire while the problem lasts.
 const REJECTED_FOR: Duration = Duration::from_secs(60);
@@ -26,6 +29,8 @@ const UNKNOWN_FOR: Duration = Duration::from_secs(600);
 /// Connection state for one peer.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Peer {
+    /// When its first frame arrived.
+    first_seen: Timestamp,
     /// When its last frame arrived that showed that it runs.
     pub(crate) last_seen: Timestamp,
     /// When any of its frames last arrived.
@@ -107,7 +112,7 @@ impl Peers {
             }
         }
 
-        let peer = self.by_id.entry(contact.from).or_default();
+        let peer = self.by_id.entry(contact.from).or_insert_with(|| Peer { first_seen: now, ..Peer::default() });
         peer.last_seen = now;
         peer.sent_at = peer.sent_at.max(contact.sent_at);
         peer.contact = Some(contact);
@@ -172,6 +177,12 @@ impl Peers {
         let echo_age = time.clock.min(now).since(peer.echo);
         // A slow link delays frames, but hardly spreads them out. A crash behind one must be noticed in time too.
         now.since(peer.last_seen) < timeout.min(min_timeout * 3 / 2) && echo_age < timeout * 2
+    }
+
+    /// Returns whether a peer's first frame arrived only recently. Its first messages may then still be on their way,
+    /// and it may have dropped ours, because it did not know this replica yet.
+    pub(crate) fn is_new(&self, id: ReplicaId, time: Time) -> bool {
+        self.by_id.get(&id).is_some_and(|peer| time.now.since(peer.first_seen) < time.interval * NEW_TICKS)
     }
 
     /// Returns whether a frame arrived from a peer within the last twelve ticks, whether or not it receives ours.

@@ -10,7 +10,6 @@ pub(crate) mod liveness;
 pub(crate) mod note;
 pub(crate) mod roster;
 pub(crate) mod share;
-mod support;
 pub(crate) mod taken_over;
 mod time;
 pub(crate) mod unusable;
@@ -24,7 +23,6 @@ use self::clocks::Clocks;
 use self::liveness::Peers;
 use self::note::{Note, Notes};
 use self::roster::Roster;
-use self::support::PeerSupport;
 use self::taken_over::{Cause, Subject, TakenOver};
 use self::time::Time;
 use crate::message::{Message, ReplicaId, Target, Transmit};
@@ -43,7 +41,6 @@ pub(crate) struct Fleet {
     pub(crate) clocks: Clocks,
     pub(crate) roster: Roster,
     pub(crate) peers: Peers,
-    pub(crate) support: PeerSupport,
     pub(crate) outbox: VecDeque<Transmit>,
     /// How many more roster entries may be sent in this tick.
     roster_budget: usize,
@@ -59,7 +56,6 @@ impl Fleet {
             clocks: Clocks::default(),
             roster: Roster::alone(me, node, now),
             peers: Peers::default(),
-            support: PeerSupport::default(),
             outbox: VecDeque::new(),
             roster_budget: ROSTER_BUDGET,
             notes: Notes::default(),

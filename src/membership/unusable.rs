@@ -34,7 +34,8 @@ pub(crate) enum Reason {
         pod: String,
         is_recounted: bool,
     },
-    EarlierRelease(String),
+    /// The pod sends no summary of its usage.
+    NoSummary(String),
     StillRunning(String),
     UnknownUsage,
     /// A takeover leaves the window alone, because a pod has run in it without storing its usage.
@@ -88,9 +89,9 @@ impl Reason {
                 format!("The pod {pod} is unreachable, and a recount needs every pod"),
                 "restore the link to it. If it is dead, the recount follows when that is confirmed, as by quotum forget",
             ),
-            Self::EarlierRelease(pod) => (
-                format!("The pod {pod} runs an earlier release or has lost_pods: keep, and a recount needs every pod"),
-                "upgrade all pods, and give them the same gossip.lost_pods",
+            Self::NoSummary(pod) => (
+                format!("The pod {pod} has lost_pods: keep, and a recount needs every pod"),
+                "give all pods the same gossip.lost_pods",
             ),
             Self::StillRunning(pod) => (
                 format!("The pod {pod} has left the fleet but still runs, and a recount waits until it has stopped"),
@@ -102,8 +103,8 @@ impl Reason {
                  raise. Next time, reload the config, or restart pods one at a time",
             ),
             Self::Unrecorded => (
-                "A pod of an earlier release or with other settings has run in this window, so its earlier usage is \
-                 unknown, and the pods take nothing over"
+                "A pod with other settings has run in this window, so its earlier usage is unknown, and the pods take \
+                 nothing over"
                     .into(),
                 "later windows need no action once all pods have whole_limit. To count from zero now, stop all pods, \
                  delete quotum.state from any state directory, and start them again",

@@ -17,27 +17,24 @@ pub(crate) struct PeerView {
 }
 
 impl Fleet {
-    /// Returns the peers that may be running and may have those protocols, sorted by id. Without `takes_part`, this
-    /// replica lacks the protocols itself, and has no such peers.
-    pub(crate) fn peer_views(&self, takes_part: bool, now: Timestamp) -> Vec<PeerView> {
-        let peers = self.roster.everybody().filter(|(id, _, gone)| {
-            // A replica that is gone may still be finishing requests, so it is included while its frames arrive.
-            let runs = gone.is_none() || self.peers.was_seen_recently(*id, self.time);
-            runs && takes_part && self.support.of(*id) != Some(false)
-        });
-        // A peer whose support for the protocols is not known yet is included, but as unreachable.
-        let peers = peers.map(|(id, _, gone)| PeerView {
+    /// Returns the peers that may be running, sorted by id.
+    pub(crate) fn peer_views(&self, now: Timestamp) -> Vec<PeerView> {
+        // A replica that is gone may still be finishing requests, so it is included while its frames arrive.
+        let all = self.roster.everybody();
+        let running = all.filter(|(id, _, gone)| gone.is_none() || self.peers.was_seen_recently(*id, self.time));
+
+        let views = running.map(|(id, _, gone)| PeerView {
             id: id.bits(),
             is_leaving: gone.is_some(),
-            is_reachable: self.attached && self.support.of(id).is_some() && self.is_reachable(id, now),
+            is_reachable: self.attached && self.is_reachable(id, now),
         });
-        peers.collect()
+        views.collect()
     }
 
-    /// Returns the reachable members whose release is not known yet. They can be sent only the oldest wire version.
-    pub(crate) fn peers_of_unknown_release(&self, now: Timestamp) -> impl Iterator<Item = ReplicaId> {
+    /// Returns the reachable members that were first heard only recently.
+    pub(crate) fn new_peers(&self, now: Timestamp) -> impl Iterator<Item = ReplicaId> {
         let peers = self.roster.peers().map(|(id, _)| id);
-        peers.filter(move |id| self.support.of(*id).is_none() && self.is_reachable(*id, now))
+        peers.filter(move |id| self.peers.is_new(*id, self.time) && self.is_reachable(*id, now))
     }
 
     /// Returns a nonzero hash of the members, unless this replica may not be one, or another may be spending quota.

@@ -1,5 +1,6 @@
 //! The message that two replicas exchange about a per-caller limit.
 
+use super::report::{Kind, Usage};
 use crate::quota::{CallerId, Key, WindowId};
 
 /// An update on one caller's limit: the total quota that two replicas have transferred to each other in the window,
@@ -24,6 +25,13 @@ pub struct CallerUpdate {
     pub owed: u64,
     /// What the sender requests or replies, such as asking for quota or returning it.
     pub say: CallerOp,
+}
+
+impl CallerUpdate {
+    /// Returns an update that only reports the caller's usage.
+    pub(crate) const fn report(key: Key, window: WindowId, caller: CallerId, kind: Kind, usage: Usage) -> Self {
+        Self { key, window, caller, given: 0, had: 0, owed: 0, say: CallerOp::Report { kind, usage } }
+    }
 }
 
 /// The request or reply in a [`CallerUpdate`].
@@ -85,5 +93,12 @@ pub enum CallerOp {
     Return {
         /// Quota that the sender still has and would return on request.
         left: u64,
+    },
+    /// Reports the caller's usage. It transfers nothing, so the update's `given`, `had` and `owed` are 0.
+    Report {
+        /// Why the report is sent.
+        kind: Kind,
+        /// The reported usage.
+        usage: Usage,
     },
 }

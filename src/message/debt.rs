@@ -11,8 +11,8 @@ use crate::quota::{CallerId, Quota, Timestamp};
 
 /// One limit of one caller, whatever its amount.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct DebtKey {
-    pub(crate) caller: CallerId,
+pub struct DebtKey {
+    pub caller: CallerId,
     unit: u64,
     slice_ms: u64,
 }
@@ -31,14 +31,14 @@ impl DebtKey {
 
 /// A sum of debts in one limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Owed {
+pub struct Owed {
     /// What every new window repays, until nothing is left.
-    pub(crate) lasting: u64,
+    pub lasting: u64,
     /// The most of `lasting` that one window repays.
-    pub(crate) per_window: u64,
+    pub per_window: u64,
     /// The part of the debt that new windows repay before `until`. Any rest is then dropped.
-    pub(crate) expiring: u64,
-    pub(crate) until: Timestamp,
+    pub expiring: u64,
+    pub until: Timestamp,
 }
 
 impl Owed {
@@ -57,7 +57,7 @@ impl Owed {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum DebtMessage {
+pub enum DebtMessage {
     /// Replaces the sender's previous report.
     Report(DebtKey, Owed),
     /// Forgives the debts that began by this time.

@@ -2,13 +2,13 @@
 
 /// A snapshot of a caller's usage in one window. A new snapshot replaces the previous one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Usage {
+pub struct Usage {
     /// Reserved and not refunded.
-    pub(crate) used: u64,
+    pub used: u64,
     /// Rights that can still be spent.
-    pub(crate) left: u64,
+    pub left: u64,
     /// The part of `used` that is reserved by requests in flight.
-    pub(crate) in_flight: u64,
+    pub in_flight: u64,
 }
 
 impl Usage {
@@ -23,7 +23,7 @@ impl Usage {
 
 /// The purpose of a report. The numbers are part of the wire format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub enum Kind {
     /// The sender's usage, sent just before a message that requests or returns quota.
     Attached = 0,
     /// The sender's usage, sent because it has changed.
@@ -32,4 +32,8 @@ pub(crate) enum Kind {
     Query = 2,
     /// From the primary: the sum over all replicas except the receiver.
     Summary = 3,
+}
+
+impl Kind {
+    pub const ALL: [Self; 4] = [Self::Attached, Self::Update, Self::Query, Self::Summary];
 }

@@ -12,13 +12,13 @@ use super::leb128::{put_number, take_number};
 use crate::quota::LimitId;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Savings {
-    pub(crate) heir: ReplicaId,
-    pub(crate) limit: LimitId,
+pub struct Savings {
+    pub heir: ReplicaId,
+    pub limit: LimitId,
     /// The version of the bucket's shape.
-    pub(crate) shape: u64,
+    pub shape: u64,
     /// By the number of a slice, all that the sender has passed to this heir of its refill. The totals only grow.
-    pub(crate) totals: BTreeMap<u64, u64>,
+    pub totals: BTreeMap<u64, u64>,
 }
 
 impl Savings {

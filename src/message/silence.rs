@@ -22,24 +22,24 @@ pub(crate) const MAX_SUBJECTS: usize = 24;
 
 /// A member: a replica, or a listed address from which none has replied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Subject {
+pub enum Subject {
     Replica(ReplicaId),
     Address(SocketAddr),
 }
 
 /// What the fleet has observed of a member. Times are forwarded unchanged, so that clock errors do not accumulate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Observation {
+pub struct Observation {
     /// When the first replica began to contact it.
-    pub(crate) asked: Timestamp,
+    pub asked: Timestamp,
     /// When any replica last received something new from it, or zero.
-    pub(crate) heard: Timestamp,
+    pub heard: Timestamp,
     /// Since when it has been left out of the windows without interruption.
-    pub(crate) skipped: Option<Timestamp>,
+    pub skipped: Option<Timestamp>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum SilenceMessage {
+pub enum SilenceMessage {
     /// Asks about members that the sender does not hear.
     Query(Vec<Subject>),
     /// `None` stands for an address that the sender, a running member, does not count.

@@ -1,7 +1,6 @@
 //! Gossip tests over loopback UDP: discovery, shared limits, quota transfers, graceful departure and rejection of
 //! unauthenticated datagrams. Tokio's time is paused, so a busy machine cannot make a peer look silent.
 
-use std::collections::BTreeMap;
 use std::future::Future;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
@@ -11,7 +10,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use quotum::cluster::discovery::{Answer, Scripted, Unanswered};
-use quotum::cluster::wire::{OLDEST_WIRE_VERSION, WIRE_VERSION};
 use quotum::cluster::{
     Cluster, ClusterConfig, Datagrams, JoinError, KeyRing, Net, SeedError, Seeds, UdpDatagrams, UdpNet,
 };
@@ -30,24 +28,19 @@ pub(crate) struct TestNet {
     socket: Mutex<Option<UdpSocket>>,
     names: Vec<IpAddr>,
     broken: Arc<AtomicBool>,
-    sent: Sent,
 }
-
-/// Number of frames that a pod has sent, by destination and wire version.
-type Sent = Arc<Mutex<BTreeMap<(SocketAddr, u8), usize>>>;
 
 impl TestNet {
     pub(crate) fn new(socket: UdpSocket, names: Vec<IpAddr>) -> Self {
-        Self { socket: Mutex::new(Some(socket)), names, broken: Arc::default(), sent: Sent::default() }
+        Self { socket: Mutex::new(Some(socket)), names, broken: Arc::default() }
     }
 }
 
-/// A socket that counts the frames it sends, and fails to receive once `broken` is set.
+/// A socket that fails to receive once `broken` is set.
 #[derive(Debug)]
 pub(crate) struct TestSocket {
     inner: UdpDatagrams,
     broken: Arc<AtomicBool>,
-    sent: Sent,
 }
 
 impl Net for TestNet {
@@ -56,7 +49,7 @@ impl Net for TestNet {
     async fn bind(&self, _: SocketAddr) -> io::Result<TestSocket> {
         let socket = self.socket.lock().unwrap().take().ok_or(io::ErrorKind::AddrInUse)?;
         let inner = UdpDatagrams::from_std(socket)?;
-        Ok(TestSocket { inner, broken: Arc::clone(&self.broken), sent: Arc::clone(&self.sent) })
+        Ok(TestSocket { inner, broken: Arc::clone(&self.broken) })
     }
 
     async fn lookup(&self, _: &str) -> io::Result<Vec<IpAddr>> {
@@ -74,8 +67,6 @@ impl Datagrams for TestSocket {
     }
 
     async fn send_to(&self, datagram: &[u8], to: SocketAddr) -> io::Result<()> {
-        // The wire version follows the 3-byte magic number.
-        *self.sent.lock().unwrap().entry((to, datagram[3])).or_default() += 1;
         self.inner.send_to(datagram, to).await
     }
 
@@ -243,59 +234,15 @@ async fn the_failure_detector_sees_every_other_replica() {
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn mixed_wire_versions_share_a_limit_and_peers_get_only_versions_they_support() {
+/// Starts three replicas with the same per-user limit.
+async fn callers() -> Vec<(Callers, Cluster)> {
     let sockets: Vec<_> = (0..3).map(|_| bind_socket(Ipv4Addr::LOCALHOST)).collect();
     let addrs: Vec<_> = sockets.iter().map(|(_, addr)| *addr).collect();
-    let (mut fleet, mut sent) = (Vec::new(), Vec::new());
-    for (node, (socket, addr)) in sockets.into_iter().enumerate() {
-        let limiter = limiter();
-        let wire = if node == 0 { OLDEST_WIRE_VERSION } else { WIRE_VERSION };
-        let config = ClusterConfig { wire, ..config(Seeds::Static(addrs.clone()), addr, node) };
-        let net = TestNet::new(socket, Vec::new());
-        sent.push(Arc::clone(&net.sent));
-        fleet.push((limiter.clone(), Cluster::join(&limiter, config, net).await.unwrap()));
-    }
-    for (limiter, _) in &fleet {
-        until("every replica has its share", || limiter.status().has_share).await;
-    }
-    let frames = |from: usize, to: usize, version| {
-        sent[from].lock().unwrap().get(&(addrs[to], version)).copied().unwrap_or_default()
-    };
-    for (from, to) in [(1, 2), (2, 1)] {
-        until("the two newer pods switch to the newest version", || frames(from, to, WIRE_VERSION) > 0).await;
-    }
-    // The pod with the old wire version also gets quota from its peers, so it spends more than its own third.
-    let mut spent = spend_all(&fleet[0].0).await;
-    assert!(spent > LIMIT / 3, "{spent}");
-    for (limiter, _) in &fleet {
-        spent += spend_all(limiter).await;
-    }
-    assert!(spent > LIMIT * 9 / 10 && spent <= LIMIT, "{spent}");
-    for other in [1, 2] {
-        let before = [frames(0, other, OLDEST_WIRE_VERSION), frames(other, 0, OLDEST_WIRE_VERSION)];
-        until("both pods keep sending the oldest version", || {
-            frames(0, other, OLDEST_WIRE_VERSION) > before[0] + 8
-                && frames(other, 0, OLDEST_WIRE_VERSION) > before[1] + 8
-        })
-        .await;
-        assert_eq!([frames(0, other, WIRE_VERSION), frames(other, 0, WIRE_VERSION)], [0, 0]);
-    }
-    for (_, cluster) in &fleet {
-        let rejected = cluster.stats().frames_rejected;
-        assert!(rejected.values().all(|count| *count == 0), "{rejected:?}");
-    }
-}
-
-/// Starts one replica for each wire version, all with the same per-user limit.
-async fn callers(versions: &[u8]) -> Vec<(Callers, Cluster)> {
-    let sockets: Vec<_> = versions.iter().map(|_| bind_socket(Ipv4Addr::LOCALHOST)).collect();
-    let addrs: Vec<_> = sockets.iter().map(|(_, addr)| *addr).collect();
     let mut fleet = Vec::new();
-    for (node, ((socket, addr), wire)) in sockets.into_iter().zip(versions).enumerate() {
+    for (node, (socket, addr)) in sockets.into_iter().enumerate() {
         let limiter = Limiter::builder().clock(TokioClock::new()).build().unwrap();
         let users = limiter.callers("user", [Quota::tokens(LIMIT).per_minute()]).unwrap();
-        let config = ClusterConfig { wire: *wire, ..config(Seeds::Static(addrs.clone()), addr, node) };
+        let config = config(Seeds::Static(addrs.clone()), addr, node);
         fleet.push((users, Cluster::join(&limiter, config, TestNet::new(socket, Vec::new())).await.unwrap()));
     }
     fleet
@@ -325,7 +272,7 @@ async fn spend_as_alice(fleet: &[(Callers, Cluster)]) -> Vec<u64> {
 
 #[tokio::test(start_paused = true)]
 async fn caller_limit_is_shared_across_replicas() {
-    let fleet = callers(&[WIRE_VERSION; 3]).await;
+    let fleet = callers().await;
     for (users, _) in &fleet {
         // Warm up with another caller, because at first a replica does not know which peers it can request quota from.
         let bob = users.caller(["bob"]);
@@ -338,12 +285,6 @@ async fn caller_limit_is_shared_across_replicas() {
     }
     let spent = spend_as_alice(&fleet).await;
     assert!(spent.iter().all(|spent| *spent > 0), "{spent:?}");
-}
-
-#[tokio::test(start_paused = true)]
-async fn replicas_with_old_wire_versions_get_no_share_of_a_caller_limit() {
-    let spent = spend_as_alice(&callers(&[WIRE_VERSION, 2, WIRE_VERSION, 1]).await).await;
-    assert_eq!((spent[1], spent[3], spent[0] + spent[2]), (0, 0, LIMIT));
 }
 
 #[tokio::test(start_paused = true)]
@@ -567,8 +508,6 @@ async fn unsafe_or_invalid_config_is_rejected_on_join() {
     assert!(matches!(error, JoinError::Seeds(SeedError::NotListed { .. })));
     let nameless = ClusterConfig { node: String::new(), ..loopback(Seeds::Alone) };
     assert!(matches!(join_error(nameless).await, JoinError::Node));
-    let next = ClusterConfig { wire: WIRE_VERSION + 1, ..loopback(Seeds::Alone) };
-    assert!(matches!(join_error(next).await, JoinError::Wire(_)));
     // The failed joins leave the limiter working as a standalone one.
     assert_eq!(spend_all(&limiter).await, LIMIT);
 }

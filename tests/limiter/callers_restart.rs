@@ -1,6 +1,5 @@
 //! Per-caller limits across restarts, reloads and rolling updates.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -63,10 +62,6 @@ impl Pods {
         self.running[slot] = pod;
         for (name, quota) in &self.limits {
             self.fleet.pods[pod].limiter.callers(name, [*quota]).unwrap();
-        }
-        let versions: BTreeMap<_, _> = self.fleet.pods.iter().map(|pod| (pod.id, 3)).collect();
-        for pod in &self.fleet.pods {
-            pod.limiter.with_ledger(|ledger, _| ledger.handle_versions(3, &versions));
         }
         let list: Vec<SocketAddr> = (0..3).map(address).collect();
         self.fleet.list(pod, &list);

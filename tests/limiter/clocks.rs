@@ -74,6 +74,7 @@ fn rows_of_windows_far_ahead_are_ignored_and_counted() {
         reserved: 100,
         refunded: 0,
         given: vec![(fleet.pods[0].id, 1_000)],
+        is_settled: false,
         spendable: 0,
         demand: 0,
         typical: 0,

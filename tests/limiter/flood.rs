@@ -73,6 +73,7 @@ fn row(from: u128, limit: &str, reserved: u64) -> Row {
         reserved,
         refunded: 0,
         given: Vec::new(),
+        is_settled: false,
         spendable: 0,
         demand: 0,
         typical: 0,

@@ -89,14 +89,39 @@ class Fleet:
     def clear_state(self, pod: int) -> None:
         shutil.rmtree(self.folder / f"state-{pod}")
 
+    def launch(self, pod: int, binary: str) -> None:
+        environment = {"QUOTUM_PRESET": "whole_limit"} if self.has_preset else {}
+        with open(self.folder / f"{pod}.log", "a") as log:
+            command = [binary, "serve", "--config", str(self.folder / f"{pod}.yaml")]
+            self.processes[pod] = subprocess.Popen(command, env=environment, stdout=log, stderr=log)
+
     def start(self, pods: list[int], binary: str) -> None:
         """Starts these pods with this binary, and waits until they are ready."""
-        environment = {"QUOTUM_PRESET": "whole_limit"} if self.has_preset else {}
         for pod in pods:
-            with open(self.folder / f"{pod}.log", "a") as log:
-                command = [binary, "serve", "--config", str(self.folder / f"{pod}.yaml")]
-                self.processes[pod] = subprocess.Popen(command, env=environment, stdout=log, stderr=log)
+            self.launch(pod, binary)
         until("the pods are ready", lambda: all(map(self.is_ready, pods)))
+
+    def replace_in_quick_succession(self, first: int, second: int, binary: str) -> None:
+        """Stops the second pod as soon as the replacement of the first one gossips, so that they have hardly met."""
+        self.stop([first])
+        self.launch(first, binary)
+        until("the new pod has heard a peer", lambda: self.count(first, "quotum_gossip_received_total") > 0)
+
+        self.stop([second])
+        self.launch(second, binary)
+        until("the pods are ready", lambda: self.is_ready(first) and self.is_ready(second))
+
+    def count(self, pod: int, series: str) -> float:
+        """Returns the sum of a pod's metrics whose lines begin with this text."""
+        lines = call(self.admins[pod], "/metrics").body.decode().splitlines()
+        return sum(float(line.split()[-1]) for line in lines if line.startswith(series))
+
+    def used(self, pod: int, query: str) -> float:
+        """Returns the fleet's usage, as this pod reports it, of the only limit that this query of `/budgets` selects."""
+        report = json.loads(call(self.admins[pod], f"/budgets?{query}").body)
+        [account] = report["deployments"] + report["callers"]
+        [limit] = account["limits"]
+        return limit["used"]
 
     def is_ready(self, pod: int) -> bool:
         assert self.processes[pod].poll() is None, f"pod {pod} has exited"

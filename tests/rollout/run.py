@@ -5,7 +5,8 @@ Usage: tests/rollout/run.py RELEASED_QUOTUM CURRENT_QUOTUM [whole_limit]
 
 The pods are replaced one at a time, and then all at once, so that only their state directories carry the usage. No limit may
 ever be exceeded, and every limit must be usable after each step. The only exception is that of docs/failures.md: with the
-preset, callers can spend the current minute again after all pods have restarted.
+preset, callers can spend the current minute again after all pods have restarted. At the end, every pod must report exactly the
+upstream's totals for a budget and a caller's day that are never used up.
 
 With `whole_limit`, all pods have that preset. Otherwise only a last step adds it.
 """
@@ -37,7 +38,7 @@ from upstream import (
     most_in_flight,
 )
 
-STEPS = 10
+STEPS = 11
 # The pods take over quota within this time (docs/guarantees.md), so a wrong takeover has shown by then.
 TAKEOVER_SECONDS = 10
 
@@ -81,6 +82,8 @@ def of_provider(name: str, count: int, seconds: int, required: int) -> Limit:
 PRICE = {"input": 0, "output": 10_000 / OUTPUT_TOKENS}
 BUDGET = {"unit": "usd", "amount": 0.06, "kind": "day"}
 DAILY = {"unit": "requests", "amount": 6, "kind": "day", "at_once": True}
+# The deployment and the user whose limits are never used up.
+COUNTED = "counted"
 
 OF_DEPLOYMENTS = [
     windowed("fixed", 6, 2, required=6),
@@ -90,8 +93,7 @@ OF_DEPLOYMENTS = [
     Limit("daily", {"limits": [DAILY]}, partial(most_in_fixed_window, seconds=86_400), 6, required=0),
     Limit("dollars", {"limits": [BUDGET]}, partial(most_in_fixed_window, seconds=86_400), 6, required=0),
     Limit("sliding", {"limits": [SLIDING]}, partial(most_in_any_interval, seconds=4), 10, required=6),
-    # Pods of a891636e lose the quota that a rejected request has collected, so this need not be usable beside them.
-    Limit("bucket", {"limits": [BUCKET], "reserve": "bound"}, partial(most_above_refill, per_second=1), 3, required=0),
+    Limit("bucket", {"limits": [BUCKET], "reserve": "bound"}, partial(most_above_refill, per_second=1), 3, required=1),
     of_provider("provider", 33, 16, required=2),
     Limit("slots", {"max_parallel_requests": 2}, most_in_flight, 2, required=2),
 ]
@@ -120,12 +122,16 @@ class Rollout:
         self.rejected: set[tuple[str, int]] = set()
         # The times from which callers can spend their minute again.
         self.new_minutes: list[float] = []
+        self.counter = threading.Thread(target=self.counted_client, daemon=True)
+        self.totals = ""
         common = {"upstream": self.upstream.base, "price": PRICE, "wait": "200ms"}
         deployments = [{"model": limit.name, **common, **limit.settings} for limit in OF_DEPLOYMENTS + IDLE_BUCKETS]
         rules = [{"each": "user", "only": accounts(limit, STEPS), **limit.settings} for limit in OF_CALLERS]
         key = {"sha256": hashlib.sha256(GATEWAY_KEY.encode()).hexdigest(), "gateway": {"user": "x-user"}}
         deployments.append({"model": "open", "unlimited": True, **common})
         deployments.append({"model": LATE, "limits": [BUCKET], **common})
+        deployments.append({"model": COUNTED, "id": COUNTED, "limits": [{**BUDGET, "amount": 1_000}], **common})
+        rules.append({"each": "user", "only": [COUNTED], "limits": [{**DAILY, "amount": 100_000}]})
         self.fleet = Fleet(folder, deployments, {"callers": rules, "keys": [key]}, has_preset)
 
     def client(self, limit: Limit, pod: int) -> None:
@@ -137,6 +143,13 @@ class Rollout:
             if status == 429:
                 rejected.add((account, pod))
             if self.stopped.wait(0 if status == 200 else 0.25):
+                return
+
+    def counted_client(self) -> None:
+        """Keeps sending requests that fit, to each pod in turn."""
+        for pod in itertools.cycle(PODS):
+            self.fleet.send(pod, COUNTED, COUNTED, {"x-user": COUNTED})
+            if self.stopped.wait(0.1):
                 return
 
     def empty(self, bucket: Limit) -> bool:
@@ -156,7 +169,13 @@ class Rollout:
         if self.fleet.has_preset and len(pods) == len(PODS):
             self.new_minutes.append(time.time())
         self.fleet.start(pods, binary)
+        self.check_step(title, is_full_restart=len(pods) == len(PODS), min_seconds=min_seconds)
 
+    def quick_step(self, title: str, binary: str, min_seconds: float = 0) -> None:
+        self.fleet.replace_in_quick_succession(1, 2, binary)
+        self.check_step(title, is_full_restart=False, min_seconds=min_seconds)
+
+    def check_step(self, title: str, is_full_restart: bool, min_seconds: float) -> None:
         since, self.rejected = time.time(), set()
         self.steps += 1
         with ThreadPoolExecutor(STEPS) as pool:
@@ -166,13 +185,16 @@ class Rollout:
                 threading.Thread(target=self.client, args=(limit, pod), daemon=True).start()
         for limit in OF_DEPLOYMENTS + OF_CALLERS:
             # After all pods have restarted, callers can lose the rest of their minute (docs/failures.md).
-            if limit.name != "minute" or len(pods) == 1:
+            if limit.name != "minute" or not is_full_restart:
                 until(f"{limit.name} is fully used after: {title}", partial(self.is_used, limit, since))
             if "limits" in limit.settings:
                 until(f"every pod rejects {limit.name} after: {title}", partial(self.is_rejected, limit))
 
         time.sleep(max(0, since + min_seconds - time.time()))
         self.check_limits()
+        for pod, reason in itertools.product(PODS, ["version", "payload", "fragment"]):
+            dropped = self.fleet.count(pod, f'quotum_frames_rejected_total{{reason="{reason}"}}')
+            assert dropped == 0, f"pod {pod} has dropped {dropped} frames for their {reason}"
         print(f"{title}: every limit holds and is usable", flush=True)
 
     def is_used(self, limit: Limit, since: float) -> bool:
@@ -207,8 +229,30 @@ class Rollout:
         # The bucket holds three requests and gains one a second. A slow machine can only prolong this.
         assert seconds >= OVERRUN_REQUESTS - 3, "the overrun was forgiven"
 
+    def has_exact_totals(self, pod: int) -> bool:
+        midnight = time.time() // 86_400 * 86_400
+        arrivals = self.upstream.of(COUNTED)
+        # A request that was under way at midnight may count in either day.
+        possible = range(
+            sum(each.sent >= midnight for each in arrivals), sum(each.arrived >= midnight for each in arrivals) + 1
+        )
+        cents = round(self.fleet.used(pod, f"deployment={COUNTED}") * 100, 3)
+        requests = self.fleet.used(pod, f"each=user&value={COUNTED}")
+        self.totals = f"the upstream counts {possible[-1]} requests, and pod {pod} reports {requests} and {cents:g} cents"
+        return cents in possible and requests in possible
+
+    def check_totals(self) -> None:
+        self.stopped.set()
+        self.counter.join()
+        for pod in PODS:
+            try:
+                until("the totals are exact", partial(self.has_exact_totals, pod))
+            finally:
+                print(self.totals, flush=True)
+
     def run(self, released: str, current: str) -> None:
         self.step("three released pods start", list(PODS), released)
+        self.counter.start()
         has_preset = self.fleet.has_preset
         takeover_seconds = TAKEOVER_SECONDS if has_preset else 0
         if has_preset:
@@ -218,10 +262,11 @@ class Rollout:
         # A pod without state, as in a Deployment, has no record of its own that the day was used.
         self.step("pod 0 is upgraded without its state", [0], current, has_state=False)
         self.check_late_overrun()
-        self.step("pod 1 is upgraded", [1], current)
-        self.step("pod 2 is upgraded", [2], current, takeover_seconds)
+        self.quick_step("pod 2 stops right after pod 1 is upgraded, and is upgraded too", current, takeover_seconds)
         for pod in PODS:
             self.step(f"pod {pod} is rolled back without its state", [pod], released, has_state=False)
+        self.quick_step("pods 1 and 2 are upgraded in quick succession", current)
+        self.quick_step("pods 1 and 2 are rolled back in quick succession", released)
 
         self.step("all pods are upgraded at once", list(PODS), current, takeover_seconds)
         self.step("all pods are rolled back at once", list(PODS), released)
@@ -231,6 +276,7 @@ class Rollout:
 
         for bucket in IDLE_BUCKETS:
             until(f"{bucket.name} is refilled", partial(self.empty, bucket))
+        self.check_totals()
         self.check_limits()
         for limit in OF_DEPLOYMENTS + IDLE_BUCKETS + OF_CALLERS:
             total = sum(len(self.upstream.of(account)) for account in accounts(limit, self.steps))

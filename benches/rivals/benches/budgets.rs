@@ -4,7 +4,6 @@
 //! docs/internals/measurements.md. The pods run in one thread with a manual clock, and exchange real datagrams without
 //! delay or loss. Exits with 1 if memory or traffic grows faster than the number of accounts.
 
-use std::collections::BTreeMap;
 use std::future::Future;
 use std::hint::black_box;
 use std::net::SocketAddr;
@@ -18,7 +17,6 @@ use allocation_counter::measure;
 use quotum::cluster::frame::{Frames, KeyRing};
 use quotum::cluster::inbox::{Content, Inbox};
 use quotum::cluster::outbox::{Outbox, Parcel};
-use quotum::cluster::wire::WIRE_VERSION;
 use quotum::ledger::{Directory, ReplicaId, RosterSettings, Slot, Timestamp, Zone};
 use quotum::{Callers, Claim, Clock, Limiter, Quota};
 use quotum_bench::{Contender, Times, race};
@@ -112,7 +110,6 @@ impl Clock for ManualClock {
 }
 
 struct Pod {
-    id: ReplicaId,
     limiter: Limiter,
     users: Callers,
     frames: Frames,
@@ -151,8 +148,8 @@ impl Fleet {
             let quota = Quota::tokens(100_000_000).per_month(Zone::UTC);
             let users = limiter.callers("user", [quota]).expect("the quota is valid").at_most(usize::MAX);
             let frames = Frames::new(KeyRing::of([1; 32]), "bench", id);
-            let (outbox, inbox) = (Outbox::new(id, WIRE_VERSION), Inbox::new(frames.clone()));
-            self.pods.push(Pod { id, limiter, users, frames, outbox, inbox });
+            let (outbox, inbox) = (Outbox::new(id), Inbox::new(frames.clone()));
+            self.pods.push(Pod { limiter, users, frames, outbox, inbox });
         }
         let listed: Vec<SocketAddr> = (0..pods).map(address).collect();
         for _ in 0..30 {
@@ -189,15 +186,12 @@ impl Fleet {
 
     fn tick(&mut self) {
         self.clock.0.fetch_add(INTERVAL.as_millis() as u64, Ordering::Relaxed);
-        let versions: BTreeMap<ReplicaId, u8> = self.pods.iter().map(|pod| (pod.id, WIRE_VERSION)).collect();
         for pod in 0..self.pods.len() {
             let Pod { limiter, outbox, .. } = &mut self.pods[pod];
             limiter.with_ledger(|ledger, now| {
-                ledger.handle_versions(WIRE_VERSION, &versions);
                 ledger.handle_tick(now);
                 outbox.set_peers(&ledger.peers());
             });
-            outbox.set_versions(versions.clone());
             self.flush(vec![pod]);
             let heartbeats = self.pods[pod].outbox.tick();
             let receivers = self.deliver(pod, heartbeats);

@@ -147,6 +147,7 @@ impl Fleet {
             reserved: 10 * self.version,
             refunded: 0,
             given: Vec::new(),
+            is_settled: false,
             spendable,
             demand: 10,
             typical: 10,

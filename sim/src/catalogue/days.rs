@@ -30,7 +30,7 @@ const SOMETIMES: &[(&str, f64)] = &[
     ("the rest of a day was used", 0.5),
     ("the rest was used after a crash", 0.2),
     ("the rest was used after a change", 0.2),
-    ("a pod of 0.4.0 ignored a recount", 0.03),
+    ("a pod ignored a recount", 0.03),
 ];
 
 const DAY_S: u64 = 86_400;
@@ -62,7 +62,7 @@ fn draw(seed: u64) -> Plan {
     plan.end = midnight + day * if is_real { 1 } else { 2 };
     plan.storm = plan.end;
     plan.interval = Duration::from_micros(tick);
-    let days = Days { bursts: Vec::new(), probes: Vec::new(), old_release: 0..0 };
+    let days = Days { bursts: Vec::new(), probes: Vec::new(), without_recounts: 0..0 };
     let mut draft = Draft { plan, days, rng, tick, healed: 0 };
     draft.configure_fleet();
     draft.configure_limits(day_s);
@@ -70,7 +70,7 @@ fn draw(seed: u64) -> Plan {
     for start in (midnight..draft.plan.end).step_by(day as usize) {
         draft.fill(start, start + day);
     }
-    draft.change_release();
+    draft.change_recounting();
     draft.plan.faults.sort_by_key(|it| it.at);
     Plan { days: Some(draft.days), ..draft.plan }
 }
@@ -210,8 +210,8 @@ impl Draft {
         at + pause * self.plan.slots as Micros
     }
 
-    /// In some seeds, upgrades from 0.4.0, or rolls back to it and upgrades again.
-    fn change_release(&mut self) {
+    /// In some seeds, replaces pods that take no part in recounts, or changes to such pods and back.
+    fn change_recounting(&mut self) {
         if self.rng.chance(0.25) {
             let upgrade = self.rng.between(self.plan.end / 5, self.plan.end * 3 / 4);
             let from = if self.rng.chance(0.5) { 0 } else { upgrade - self.ticks(10, 200) };
@@ -219,7 +219,7 @@ impl Draft {
                 self.roll_out(from);
             }
             self.roll_out(upgrade);
-            self.days.old_release = from..upgrade;
+            self.days.without_recounts = from..upgrade;
         }
     }
 }

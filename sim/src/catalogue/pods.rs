@@ -6,7 +6,6 @@
 
 use std::time::Duration;
 
-use quotum::cluster::wire::{OLDEST_WIRE_VERSION, WIRE_VERSION};
 use quotum::ledger::Directory;
 
 use super::budgets::with_budgets;
@@ -115,18 +114,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "pods-upgrade",
-        description: "upgrade, rollback and upgrade again under load: no pod is sent a wire version that it cannot read",
+        description: "upgrade, rollback and upgrade again under load, beside pods that withhold their additions at first",
         default_seeds: 5,
         twice_every: 6,
         draw: upgrade,
         requires: Requires {
-            sometimes: &[
-                ("two releases at once", 0.9),
-                ("a frame of the oldest version", 0.9),
-                ("a frame of the newest version", 0.9),
-                ("left gracefully", 0.9),
-                ("recovered", 0.9),
-            ],
+            sometimes: &[("additions withheld", 0.9), ("left gracefully", 0.9), ("recovered", 0.9)],
             ..Requires::NOTHING
         },
     },
@@ -167,9 +160,7 @@ const SWARM_SOMETIMES: &[(&str, f64)] = &[
     ("replay", 0.05),
     ("garbage", 0.05),
     ("other wire versions", 0.05),
-    ("two releases at once", 0.05),
-    ("a frame of the oldest version", 0.5),
-    ("a frame of the newest version", 0.3),
+    ("additions withheld", 0.05),
     ("one-way cut", 0.05),
     ("split", 0.05),
     ("flapping link", 0.05),
@@ -368,8 +359,8 @@ fn versions(seed: u64) -> Plan {
     plan
 }
 
-/// Upgrades from the oldest release to this one, rolls back one release, and upgrades again. Some rollouts start before
-/// the previous one has finished.
+/// Upgrades from pods that withhold their additions at first, rolls back, and upgrades again. Some rollouts start
+/// before the previous one has finished.
 fn upgrade(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "pods-upgrade");
     let slots = rng.pick(&[2, 3, 3, 5]);
@@ -378,10 +369,10 @@ fn upgrade(seed: u64) -> Plan {
     let named = rng.chance(0.5);
     plan.settings.directory = if named { Directory::Name } else { Directory::Static };
     plan.network.loss = rng.pick(&[0.0, 0.0, 0.05]);
-    plan.releases = vec![(0, OLDEST_WIRE_VERSION)];
     let mut begins = rng.between(5, 8) * SECOND;
-    for newest in [WIRE_VERSION, WIRE_VERSION - 1, WIRE_VERSION] {
-        plan.releases.push((begins, newest));
+    let mut rollouts = [0; 3];
+    for rollout in &mut rollouts {
+        *rollout = begins;
         let pause = rng.between(SECOND / 4, 3 * SECOND);
         plan.faults.push(at(begins, Fault::Rolling { pause, same_slot: !named }));
         if rng.chance(0.3) {
@@ -391,6 +382,8 @@ fn upgrade(seed: u64) -> Plan {
         }
         begins += if rng.chance(0.3) { rng.between(2, 4) * SECOND } else { rng.between(9, 11) * SECOND };
     }
+    let [upgrade, rollback, second_upgrade] = rollouts;
+    plan.withholding = vec![0..upgrade, rollback..second_upgrade];
     plan.storm = 42 * SECOND;
     plan.end = plan.storm + 14 * SECOND + QUIET;
     plan.recovers = true;

@@ -4,7 +4,6 @@
 
 use std::time::Duration;
 
-use quotum::cluster::wire::{OLDEST_WIRE_VERSION, WIRE_VERSION};
 use quotum::ledger::Directory;
 use quotum::{Quota, Unit};
 
@@ -28,9 +27,7 @@ pub(super) const SWARM_SOMETIMES: &[(&str, f64)] = &[
     ("replay", 0.05),
     ("garbage", 0.05),
     ("other wire versions", 0.05),
-    ("two releases at once", 0.05),
-    ("a frame of the oldest version", 0.9),
-    ("a frame of the newest version", 0.3),
+    ("additions withheld", 0.05),
     ("one-way cut", 0.05),
     ("split", 0.05),
     ("split across a window boundary", 0.05),
@@ -130,21 +127,19 @@ pub(super) fn storm(seed: u64, rng: &mut Rng, slots: usize, window_s: u64, end: 
     swarm_workload(&mut plan, rng);
     let swarm = Swarm { slots, faults_end: plan.storm, window: plan.window(), phase: plan.phase, new_slots: named };
     plan.faults = swarm.draw(rng);
-    plan.releases = releases(seed, plan.storm);
+    plan.withholding.extend(withholding(seed, plan.storm));
     plan
 }
 
-/// Returns which version of the gossip protocol processes run, by their start time. In half of the seeds some run an
-/// earlier release: all of them, those that start early, or those that start late. The choice is computed from the
-/// seed, so it consumes no random numbers.
-fn releases(seed: u64, storm: Micros) -> Vec<(Micros, u8)> {
-    let versions: Vec<u8> = (OLDEST_WIRE_VERSION..WIRE_VERSION).collect();
-    let earlier = versions[seed as usize / 6 % versions.len()];
+/// Returns the period in which the processes start that withhold their additions at first. In half of the seeds some
+/// do: all of them, those that start early, or those that start late. The choice is computed from the seed, so it
+/// consumes no random numbers.
+fn withholding(seed: u64, storm: Micros) -> Option<std::ops::Range<Micros>> {
     match seed % 6 {
-        0 => vec![(0, earlier)],
-        1 => vec![(0, earlier), (storm / 3, WIRE_VERSION)],
-        2 => vec![(0, WIRE_VERSION), (storm / 3, earlier)],
-        _ => Vec::new(),
+        0 => Some(0..Micros::MAX),
+        1 => Some(0..storm / 3),
+        2 => Some(storm / 3..Micros::MAX),
+        _ => None,
     }
 }
 

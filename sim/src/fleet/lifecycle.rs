@@ -3,10 +3,8 @@
 //! Invariant: a process registers its address before its first lookup, and a leaving process runs until it has
 //! transferred its quota to its peers or its drain time is over.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use quotum::cluster::ClusterConfig;
-use quotum::cluster::wire::{OLDEST_WIRE_VERSION, WIRE_VERSION};
 use quotum::ledger::{Directory, FirstWindow, Ledger, LostPods, OnSilence, ReplicaId, RosterSettings, Slot};
 use quotum::{Limiter, Timestamp};
 
@@ -48,8 +46,6 @@ impl World {
             died: None,
             leaving: None,
             version: self.version_of(slot),
-            wire: self.current_wire_version(),
-            misdirected: 0,
             offset_ms,
             drift_ppm,
             paused: false,
@@ -99,17 +95,6 @@ impl World {
         self.queue.push(self.at + tick, Event::Tick { replica: number });
     }
 
-    /// Returns the newest gossip protocol version that a process starting now supports. Plans vary it to simulate
-    /// upgrades.
-    fn current_wire_version(&mut self) -> u8 {
-        let release = self.plan.releases.iter().rev().find(|(from, _)| *from <= self.at);
-        let wire = release.map_or(WIRE_VERSION, |(_, wire)| *wire);
-        if self.replicas.iter().any(|replica| replica.is_alive() && replica.wire != wire) {
-            self.reach("two releases at once");
-        }
-        wire
-    }
-
     fn process(&mut self, number: usize, id: ReplicaId) -> Process {
         let clock =
             SharedClock::starting_at(self.replicas[number].local_ms(self.at, self.plan.phase), self.has_sickness());
@@ -142,15 +127,11 @@ impl World {
         let keys = self.keys(number);
         let drive = match &mut self.pods {
             None => {
-                let wire = self.replicas[number].wire;
-                limiter.with_ledger(|ledger, _| ledger.handle_versions(wire, &BTreeMap::new()));
                 limiter.attach(id, slot.clone(), settings, self.plan.interval).expect("a new limiter");
-                Drive::Simulated(Box::new(LoopState::new(id, self.replicas[number].wire)))
+                Drive::Simulated(Box::new(LoopState::new(id)))
             }
             Some(pods) => {
-                let is_silent = self.options.canary == Some(Canary::NewestNotSaid);
-                let wire = if is_silent { OLDEST_WIRE_VERSION } else { self.replicas[number].wire };
-                let config = ClusterConfig { wire, ..pods::config(&self.plan, &self.slots, addr, keys) };
+                let config = pods::config(&self.plan, &self.slots, addr, keys);
                 Drive::Pod(pods.start(number, limiter.clone(), config))
             }
         };

@@ -45,6 +45,3 @@ const CLUSTER: &str = "sim";
 
 /// The deployment that all clients use.
 const DEPLOYMENT: &str = "gpt-4o";
-
-/// The oldest wire version that can carry usage.
-const WIRE_VERSION: u8 = 3;

@@ -34,13 +34,8 @@ pub(super) struct Replica {
     pub(super) born: Micros,
     pub(super) died: Option<Micros>,
     pub(super) leaving: Option<Micros>,
-    /// The newest gossip protocol version that the process supports. Lower versions simulate older releases.
-    pub(super) wire: u8,
     /// Its version of the limits, an index into `World::versions`.
     pub(super) version: usize,
-    /// The number of datagrams received that were meant for an earlier process at this address and have a protocol
-    /// version too new for this one. Dropping them is not a bug.
-    pub(super) misdirected: u64,
     pub(super) offset_ms: i64,
     pub(super) drift_ppm: i64,
     pub(super) paused: bool,

@@ -3,7 +3,6 @@
 use proptest::prelude::*;
 
 use super::super::values::{MAX_ABSENCES, MAX_LEARNED, MAX_PAUSES};
-use super::super::wire::WIRE_VERSION;
 use super::*;
 use crate::cluster::expired::{COUNTERS, Expired};
 use crate::ledger::{Key, Learned, MAX_TOLD, Unit};
@@ -48,39 +47,6 @@ fn digest_of_largest_fleet_fits_one_message() {
     assert!(digest + 100 < 65_507, "{digest}");
 }
 
-#[test]
-fn values_of_every_wire_version_are_decoded() {
-    let id = ReplicaId::from_bits(1);
-    let quota = crate::ledger::Quota::tokens(100).per_minute();
-    let row = |limit| {
-        let key = crate::ledger::Key { limit: LimitId::from_bits(limit), quota };
-        let window = crate::ledger::WindowId::starting(Timestamp::ZERO);
-        let [version, reserved, refunded, demand, typical] = [1; 5];
-        let given = vec![];
-        Message::Row(Row {
-            replica: id,
-            key,
-            window,
-            version,
-            reserved,
-            refunded,
-            given,
-            spendable: 0,
-            demand,
-            typical,
-        })
-    };
-    let rows = [row(1), row(2)];
-    for version in OLDEST_WIRE_VERSION..=WIRE_VERSION {
-        let mut bytes = Vec::new();
-        wire::encode(version, id, &rows, &mut bytes);
-        let value = text::encode(&bytes);
-        assert_eq!(messages(id, WIRE_VERSION, &value), rows);
-        let before = messages(id, OLDEST_WIRE_VERSION, &value);
-        assert_eq!(before.len(), if version == OLDEST_WIRE_VERSION { 2 } else { 0 });
-    }
-}
-
 proptest! {
     #[test]
     fn text_round_trips(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
@@ -120,9 +86,7 @@ proptest! {
     #[test]
     fn arbitrary_text_never_panics(text in "\\PC{0,200}", url in "[A-Za-z0-9_.-]{0,200}") {
         for text in [text, url] {
-            for newest in OLDEST_WIRE_VERSION..=WIRE_VERSION {
-                let _ = messages(ReplicaId::from_bits(1), newest, &text);
-            }
+            let _ = messages(ReplicaId::from_bits(1), &text);
             let _ = pauses(&text);
             let _ = learned(&text);
             let _ = absences(&text);
@@ -152,7 +116,7 @@ mod running {
 
     fn identity(bits: u128) -> Identity {
         let slot = Endpoint { node: format!("pod-{bits}").into(), addr: addr(bits as u16), exclusive: true };
-        Identity { cluster: "test".into(), me: ReplicaId::from_bits(bits), slot, wire: WIRE_VERSION }
+        Identity { cluster: "test".into(), me: ReplicaId::from_bits(bits), slot }
     }
 
     fn roster(from: u128, revision: u64) -> RosterMessage {
@@ -176,6 +140,7 @@ mod running {
             reserved: version,
             refunded: 0,
             given: vec![],
+            is_settled: false,
             spendable: 0,
             demand: 0,
             typical: 0,
@@ -217,36 +182,16 @@ mod running {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn versions_are_always_reported_and_values_use_the_oldest() {
-        let mut a = AntiEntropy::start(identity(1), INTERVAL).await;
-        let before = Identity { wire: OLDEST_WIRE_VERSION, ..identity(2) };
-        let mut b = AntiEntropy::start(before, INTERVAL).await;
-        let (one, two) = (ReplicaId::from_bits(1), ReplicaId::from_bits(2));
-        a.exchange(&roster(1, 1), &[row(1, 7, 3)], &[], &[(two, addr(2))]);
-        b.exchange(&roster(2, 1), &[row(2, 7, 3)], &[], &[]);
-        talk(&mut a, &mut b).await;
-        let heard = b.exchange(&roster(2, 1), &[], &[], &[]);
-        assert_eq!(heard.versions, BTreeMap::from([(one, WIRE_VERSION)]));
-        assert_eq!(heard.messages.len(), 2, "the previous release can read the values");
-        for _ in 0..2 {
-            let heard = a.exchange(&roster(1, 1), &[], &[], &[]);
-            assert_eq!(heard.versions, BTreeMap::from([(two, OLDEST_WIRE_VERSION)]));
-        }
-    }
+    async fn announcements_are_published_in_the_order_that_released_pods_need() {
+        let anti_entropy = AntiEntropy::start(identity(1), INTERVAL).await;
+        let State::Running { handle, .. } = &anti_entropy.state else { panic!("chitchat is not running") };
+        let chitchat = handle.chitchat();
+        let mut chitchat = chitchat.lock().await;
 
-    #[tokio::test(start_paused = true)]
-    async fn unparsable_version_is_treated_as_the_oldest() {
-        let mut a = AntiEntropy::start(identity(1), INTERVAL).await;
-        let mut b = AntiEntropy::start(identity(2), INTERVAL).await;
-        b.exchange(&roster(2, 1), &[], &[], &[(ReplicaId::from_bits(1), addr(1))]);
-        for (announced, taken_for) in [("", 1), ("two", 1), ("-1", 1), ("256", 1), ("2.0", 1), ("0", 0), ("3", 3)] {
-            let State::Running { handle, .. } = &b.state else { panic!("chitchat is not running") };
-            handle.chitchat().lock().await.self_node_state().set(WIRE, announced);
-            talk(&mut a, &mut b).await;
-            let heard = a.exchange(&roster(1, 1), &[], &[], &[]).versions;
-            // Unsupported versions pass through here. The outbox clamps them.
-            assert_eq!(heard, BTreeMap::from([(ReplicaId::from_bits(2), taken_for)]), "{announced:?}");
-        }
+        let mut values = Vec::from_iter(chitchat.self_node_state().key_values_including_deleted());
+        values.sort_by_key(|(_, value)| value.version);
+        let published = Vec::from_iter(values.iter().map(|(key, value)| format!("{key}={}", value.value)));
+        assert_eq!(published, ["node=pod-1", "slows_down=1", "usage=1", "wire=3"]);
     }
 
     #[tokio::test(start_paused = true)]

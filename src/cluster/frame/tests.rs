@@ -18,7 +18,7 @@ fn frames(keys: KeyRing, me: ReplicaId) -> Frames {
 
 /// Builds a frame from `PEER`, modifies it with `change`, and decrypts it as `ME`. Both use key 1.
 fn opened_after(change: impl FnOnce(&mut Vec<u8>)) -> Result<Vec<u8>, Rejected> {
-    let mut frame = frames(ring(1), PEER).seal(WIRE_VERSION, Some(ME), NOW, None, [3; 24], b"rows");
+    let mut frame = frames(ring(1), PEER).seal(Some(ME), NOW, None, [3; 24], b"rows");
     change(&mut frame);
     frames(ring(1), ME).open(&mut frame, NOW).map(|opened| opened.payload.to_vec())
 }
@@ -26,7 +26,7 @@ fn opened_after(change: impl FnOnce(&mut Vec<u8>)) -> Result<Vec<u8>, Rejected> 
 #[test]
 fn payload_and_header_round_trip() {
     let echo = Some(NOW.minus(Duration::from_millis(5)));
-    let mut frame = frames(ring(1), PEER).seal(WIRE_VERSION, Some(ME), NOW, echo, [3; 24], b"rows");
+    let mut frame = frames(ring(1), PEER).seal(Some(ME), NOW, echo, [3; 24], b"rows");
     let ours = frames(ring(1), ME);
     let opened = ours.open(&mut frame, NOW).unwrap();
     assert_eq!(opened.contact, Contact { from: PEER, sent_at: NOW, echo });
@@ -36,15 +36,17 @@ fn payload_and_header_round_trip() {
 #[test]
 fn golden_frame() {
     // This is standard XChaCha20-Poly1305, so every release must produce the same bytes.
-    let frame = |version| {
-        let frame = frames(ring(1), PEER).seal(version, None, Timestamp::from_unix_ms(256), None, [3; 24], b"rows");
-        frame.iter().map(|byte| format!("{byte:02x}")).collect::<String>()
-    };
-    assert_eq!(frame(1), GOLDEN_1);
-    // Version 2 differs only in the version byte and, because that byte is authenticated, in the tag.
-    let [before, after] = ["71746d01", "71746d02"];
-    let cut = GOLDEN_1.len() - 2 * TAG;
-    assert_eq!(frame(2), GOLDEN_1[..cut].replacen(before, after, 1) + GOLDEN_2_TAG);
+    let frame = frames(ring(1), PEER).seal(None, Timestamp::from_unix_ms(256), None, [3; 24], b"rows");
+    assert_eq!(frame, golden(WIRE_VERSION));
+}
+
+#[test]
+fn frames_of_every_version_are_opened() {
+    for version in ACCEPTED_VERSIONS {
+        let mut frame = golden(version);
+        let opened = frames(ring(1), ME).open(&mut frame, Timestamp::from_unix_ms(256));
+        assert_eq!(opened.map(|opened| opened.payload), Ok(&b"rows"[..]), "version {version}");
+    }
 }
 
 #[test]
@@ -57,7 +59,7 @@ fn few_frames_for_a_previous_process_cause_no_warning() {
 
 #[test]
 fn the_largest_payload_makes_the_largest_datagram() {
-    let frame = frames(ring(1), PEER).seal(WIRE_VERSION, None, NOW, None, [3; 24], &[0; MAX_PAYLOAD]);
+    let frame = frames(ring(1), PEER).seal(None, NOW, None, [3; 24], &[0; MAX_PAYLOAD]);
     assert_eq!(frame.len(), MAX_DATAGRAM);
 }
 
@@ -79,9 +81,9 @@ fn truncated_frame_is_rejected() {
 #[test]
 fn unknown_or_missing_key_is_rejected() {
     let ours = frames(ring(1), ME);
-    let mut other = frames(ring(2), PEER).seal(WIRE_VERSION, None, NOW, None, [3; 24], b"rows");
+    let mut other = frames(ring(2), PEER).seal(None, NOW, None, [3; 24], b"rows");
     assert_eq!(ours.open(&mut other, NOW), Err(Rejected::Key));
-    let mut none = frames(KeyRing::unkeyed(), PEER).seal(WIRE_VERSION, None, NOW, None, [3; 24], b"rows");
+    let mut none = frames(KeyRing::unkeyed(), PEER).seal(None, NOW, None, [3; 24], b"rows");
     assert_eq!(ours.open(&mut none.clone(), NOW), Err(Rejected::Unsealed));
     assert!(frames(KeyRing::unkeyed(), ME).open(&mut none, NOW).is_ok());
 }
@@ -90,20 +92,20 @@ fn unknown_or_missing_key_is_rejected() {
 fn first_key_encrypts_and_all_keys_decrypt() {
     let (one, two) = ("01".repeat(32), "02".repeat(32));
     let rotating = KeyRing::parse(&format!("# new\n{two}\n\n{one}\n")).unwrap();
-    let mut old = frames(ring(1), PEER).seal(WIRE_VERSION, None, NOW, None, [3; 24], b"rows");
+    let mut old = frames(ring(1), PEER).seal(None, NOW, None, [3; 24], b"rows");
     assert!(frames(rotating.clone(), ME).open(&mut old, NOW).is_ok());
-    let mut new = frames(rotating, PEER).seal(WIRE_VERSION, None, NOW, None, [3; 24], b"rows");
+    let mut new = frames(rotating, PEER).seal(None, NOW, None, [3; 24], b"rows");
     assert!(frames(ring(2), ME).open(&mut new, NOW).is_ok());
 }
 
 #[test]
 fn wrong_cluster_wrong_receiver_and_own_frames_are_rejected() {
     let ours = frames(ring(1), ME);
-    let mut cluster = Frames::new(ring(1), "staging", PEER).seal(WIRE_VERSION, None, NOW, None, [3; 24], b"");
+    let mut cluster = Frames::new(ring(1), "staging", PEER).seal(None, NOW, None, [3; 24], b"");
     assert_eq!(ours.open(&mut cluster, NOW), Err(Rejected::Cluster));
-    let mut own = ours.seal(WIRE_VERSION, None, NOW, None, [3; 24], b"");
+    let mut own = ours.seal(None, NOW, None, [3; 24], b"");
     assert_eq!(ours.open(&mut own, NOW), Err(Rejected::Own));
-    let mut other = frames(ring(1), PEER).seal(WIRE_VERSION, Some(ReplicaId::from_bits(9)), NOW, None, [3; 24], b"");
+    let mut other = frames(ring(1), PEER).seal(Some(ReplicaId::from_bits(9)), NOW, None, [3; 24], b"");
     assert_eq!(ours.open(&mut other, NOW), Err(Rejected::Receiver));
 }
 
@@ -111,7 +113,7 @@ fn wrong_cluster_wrong_receiver_and_own_frames_are_rejected() {
 fn frames_are_fresh_for_fourteen_seconds_either_way() {
     let ours = frames(ring(1), ME);
     let at = |now: Timestamp| {
-        let mut frame = frames(ring(1), PEER).seal(WIRE_VERSION, None, NOW, None, [3; 24], b"");
+        let mut frame = frames(ring(1), PEER).seal(None, NOW, None, [3; 24], b"");
         ours.open(&mut frame, now).map(drop)
     };
     assert_eq!(at(NOW.plus(MAX_AGE)), Ok(()));
@@ -123,27 +125,12 @@ fn frames_are_fresh_for_fourteen_seconds_either_way() {
 #[test]
 fn unsupported_version_is_rejected() {
     assert_eq!(opened_after(|frame| frame[3] = WIRE_VERSION + 1), Err(Rejected::Version));
-    assert_eq!(opened_after(|frame| frame[3] = OLDEST_WIRE_VERSION - 1), Err(Rejected::Version));
+    assert_eq!(opened_after(|frame| frame[3] = 0), Err(Rejected::Version));
 }
 
 #[test]
 fn version_byte_is_authenticated() {
-    let ours = frames(ring(1), ME);
-    for version in [1, 2] {
-        let mut frame = frames(ring(1), PEER).seal(version, None, NOW, None, [3; 24], b"rows");
-        assert_eq!(ours.open(&mut frame.clone(), NOW).map(|opened| opened.version), Ok(version));
-        frame[3] = 3 - version;
-        assert_eq!(ours.open(&mut frame, NOW), Err(Rejected::Seal));
-    }
-}
-
-#[test]
-fn previous_release_rejects_newer_versions() {
-    let before = frames(ring(1), ME).up_to(1);
-    let mut old = frames(ring(1), PEER).seal(1, None, NOW, None, [3; 24], b"rows");
-    assert_eq!(before.open(&mut old, NOW).map(|opened| opened.version), Ok(1));
-    let mut new = frames(ring(1), PEER).seal(2, None, NOW, None, [3; 24], b"rows");
-    assert_eq!(before.open(&mut new, NOW), Err(Rejected::Version));
+    assert_eq!(opened_after(|frame| frame[3] = 1), Err(Rejected::Seal));
 }
 
 #[test]
@@ -185,18 +172,22 @@ proptest! {
     }
 }
 
-const GOLDEN_1: &str = concat!(
-    "71746d",
-    "01",
-    "44dd55ff",
-    "e787463043d21b69",                 // magic, version, key id, cluster
-    "00000000000000000000000000000002", // sender
-    "00000000000000000000000000000000", // receiver: any replica there
-    "0000000000000100",
-    "0000000000000000",                                 // sent at, echo
-    "030303030303030303030303030303030303030303030303", // nonce
-    "3c6f7802",                                         // encrypted payload
-    "d56acf09a0ee834e9928972595fd854f",                 // tag
-);
-
-const GOLDEN_2_TAG: &str = "70d875c11d78e6c6160bb44ddd42d56a";
+/// Returns one frame as 0.8.0 writes it in each version. They differ in the version byte, and so in the tag.
+fn golden(version: u8) -> Vec<u8> {
+    let tags =
+        ["d56acf09a0ee834e9928972595fd854f", "70d875c11d78e6c6160bb44ddd42d56a", "06461c799b01493f94edd07525882486"];
+    let hex = [
+        "71746d",
+        &format!("{version:02x}"),
+        "44dd55ff",
+        "e787463043d21b69",                 // magic, version, key id, cluster
+        "00000000000000000000000000000002", // sender
+        "00000000000000000000000000000000", // receiver: any replica there
+        "0000000000000100",
+        "0000000000000000",                                 // sent at, echo
+        "030303030303030303030303030303030303030303030303", // nonce
+        "3c6f7802",                                         // encrypted payload
+        tags[usize::from(version) - 1],
+    ];
+    crate::cluster::wire::tests::from_hex(&hex.concat())
+}

@@ -1,9 +1,9 @@
-//! Packing: order, bounds, heartbeats, echoes and versions.
+//! Packing: order, bounds, heartbeats and echoes.
 
 use std::sync::Arc;
 
 use super::super::fragment::{Assembled, Assembler};
-use super::super::wire::{self, WIRE_VERSION};
+use super::super::wire;
 use super::*;
 use crate::ledger::{Key, LimitId, Member, Quota, RosterMessage, Row, WindowId};
 use crate::message::Endpoint;
@@ -18,7 +18,7 @@ fn addr(port: u16) -> SocketAddr {
 }
 
 fn outbox() -> Outbox {
-    let mut outbox = Outbox::new(ME, WIRE_VERSION);
+    let mut outbox = Outbox::new(ME);
     outbox.set_peers(&[(A, addr(1)), (B, addr(2))]);
     outbox
 }
@@ -32,6 +32,7 @@ fn row(version: u64) -> Message {
         reserved: 1,
         refunded: 0,
         given: vec![],
+        is_settled: false,
         spendable: 0,
         demand: 0,
         typical: 0,
@@ -66,9 +67,9 @@ fn read(parcels: &[Parcel]) -> Vec<Message> {
     let mut messages = Vec::new();
     for parcel in parcels {
         assert!(parcel.payload.len() <= MAX_PAYLOAD);
-        if let Assembled::Whole(kind, bytes) = assembler.accept(ME, parcel.version, &parcel.payload, NOW).unwrap() {
+        if let Assembled::Whole(kind, bytes) = assembler.accept(ME, &parcel.payload, NOW).unwrap() {
             assert_eq!(kind, Kind::Messages);
-            messages.extend(wire::decode(parcel.version, ME, &bytes).unwrap());
+            messages.extend(wire::decode(ME, &bytes).unwrap());
         }
     }
     messages
@@ -98,70 +99,6 @@ fn long_roster_is_fragmented_in_order() {
     let parcels = outbox().pack(sent.clone().map(|message| to(Target::Replica(A), message)));
     assert!(parcels.len() > 3);
     assert_eq!(read(&parcels), sent);
-}
-
-#[test]
-fn each_peer_gets_its_own_wire_version() {
-    let mut outbox = outbox();
-    outbox.set_versions([(B, WIRE_VERSION)]);
-    let sent: Vec<_> = (0..100).map(row).chain([roster(200), row(100)]).collect();
-    let parcels = outbox.pack(sent.clone().into_iter().map(|message| to(Target::Everyone, message)));
-    let bytes = [(A, OLDEST_WIRE_VERSION), (B, WIRE_VERSION)].map(|(id, version)| {
-        let of: Vec<_> = parcels.iter().filter(|parcel| parcel.receiver == Some(id)).cloned().collect();
-        assert!(of.iter().all(|parcel| parcel.version == version));
-        assert_eq!(read(&of), sent);
-        of.iter().map(|parcel| parcel.payload.len()).sum::<usize>()
-    });
-    // The newer version is smaller, because it omits the replica, key and window from all but the first usage record
-    // (row) of a payload.
-    assert!(bytes[1] + 100 * 30 < bytes[0], "{bytes:?}");
-}
-
-#[test]
-fn oldest_version_is_used_until_one_is_announced() {
-    let mut outbox = outbox();
-    outbox.set_versions([(A, WIRE_VERSION)]);
-    outbox.set_address(ReplicaId::from_bits(3), || Some(addr(3)));
-    let targets = [Target::Replica(A), Target::Replica(B), Target::Replica(ReplicaId::from_bits(3))];
-    let targets = targets.into_iter().chain([Target::Address(addr(1))]);
-    let parcels = outbox.pack(targets.map(|target| to(target, row(1))));
-    let versions: Vec<_> =
-        parcels.iter().map(|parcel| (parcel.receiver.map(ReplicaId::bits), parcel.version)).collect();
-    assert_eq!(versions, [(None, 1), (Some(1), 3), (Some(2), 1), (Some(3), 1)]);
-    assert!(outbox.pack_chitchat(addr(1), &[0; 3_000]).iter().all(|parcel| parcel.version == OLDEST_WIRE_VERSION));
-    outbox.tick();
-    let beats = outbox.tick();
-    assert_eq!(beats.iter().map(|beat| beat.version).collect::<Vec<_>>(), [3, 1]);
-}
-
-#[test]
-fn restarted_peer_starts_at_the_oldest_version() {
-    let mut outbox = outbox();
-    outbox.set_versions([(A, WIRE_VERSION), (B, WIRE_VERSION)]);
-    // A is replaced by a new process at the same address, and B briefly drops out.
-    let again = ReplicaId::from_bits(4);
-    outbox.set_peers(&[(again, addr(1))]);
-    outbox.set_versions([(A, WIRE_VERSION)]);
-    outbox.set_peers(&[(again, addr(1)), (B, addr(2))]);
-    let versions = |outbox: &mut Outbox| {
-        outbox.pack([to(Target::Everyone, row(1))]).iter().map(|parcel| parcel.version).collect::<Vec<_>>()
-    };
-    assert_eq!(versions(&mut outbox), [1, 1]);
-    outbox.set_versions([(B, WIRE_VERSION)]);
-    assert_eq!(versions(&mut outbox), [3, 1]);
-    assert_eq!(outbox.peers.len(), 2, "former peers are forgotten");
-}
-
-#[test]
-fn announced_version_is_clamped() {
-    for (newest, announced, written) in
-        [(3, 0, 1), (3, 2, 2), (3, 4, 3), (3, 255, 3), (2, 3, 2), (1, 2, 1), (1, 255, 1)]
-    {
-        let mut outbox = Outbox::new(ME, newest);
-        outbox.set_peers(&[(A, addr(1))]);
-        outbox.set_versions([(A, announced)]);
-        assert_eq!(outbox.pack([to(Target::Everyone, row(1))])[0].version, written);
-    }
 }
 
 #[test]
@@ -212,7 +149,7 @@ fn the_echo_is_the_latest_send_time() {
 
 #[test]
 fn send_times_are_bounded_and_the_oldest_is_evicted() {
-    let mut outbox = Outbox::new(ME, WIRE_VERSION);
+    let mut outbox = Outbox::new(ME);
     for id in 0..5_000u64 {
         outbox.heard(ReplicaId::from_bits(u128::from(id)), Timestamp::from_unix_ms(id));
     }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 
+use super::super::wire;
 use super::*;
 use crate::ledger::{Key, LimitId, Quota, Timestamp, WindowId, Zone};
 
@@ -18,6 +19,7 @@ fn row(limit: u64, version: u64) -> Row {
         reserved: version,
         refunded: 0,
         given: vec![],
+        is_settled: false,
         spendable: 0,
         demand: 0,
         typical: 0,
@@ -25,8 +27,7 @@ fn row(limit: u64, version: u64) -> Row {
 }
 
 fn rows_in(value: &str) -> Vec<Row> {
-    let messages =
-        wire::decode(OLDEST_WIRE_VERSION, ReplicaId::from_bits(u128::MAX), &text::decode(value).unwrap()).unwrap();
+    let messages = wire::decode(ReplicaId::from_bits(u128::MAX), &text::decode(value).unwrap()).unwrap();
     messages
         .into_iter()
         .map(|message| if let Message::Row(row) = message { row } else { panic!("{message:?}") })
@@ -61,13 +62,14 @@ fn the_largest_row_fits_a_value() {
         reserved: u64::MAX,
         refunded: u64::MAX,
         given,
+        is_settled: true,
         spendable: i64::MIN,
         demand: u64::MAX,
         typical: u64::MAX,
         ..row(1, 1)
     };
     let mut bytes = Vec::new();
-    wire::encode(OLDEST_WIRE_VERSION, largest.replica, [&Message::Row(largest.clone())], &mut bytes);
+    wire::encode(largest.replica, [&Message::Row(largest.clone())], &mut bytes);
     assert!(text::encoded_len(bytes.len()) <= MAX_SHARD, "{}", bytes.len());
 }
 

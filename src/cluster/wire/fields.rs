@@ -11,9 +11,6 @@ use crate::quota::{Key, LimitId, Quota, QuotaError, Timestamp, Unit, WindowId, W
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum WireError {
-    /// This release does not support the payload's wire version.
-    #[error("wire version {0} is not supported by this release")]
-    Version(u8),
     /// The payload ends inside a message.
     #[error("the payload ends inside a message")]
     Truncated,

@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! shares = flags:1 [limit:8] [quota] [window] version [share] count class*
-//! class  = id:4 (2 x used | 1 if it is short) (asked - used) can [taken:zigzag]
+//! class  = id:4 (2 x used | 1 if it is short) (demand - used) can [taken:zigzag]
+//! demand = asked | 2^48 if it has a queue
 //! flags  = 2 limit, 4 quota, 8 window: as in the row before | 16 to a single peer: share and taken are present
 //! ```
 
@@ -13,6 +14,10 @@ use crate::message::leb128::put_number;
 
 /// Flags a message to a single peer, which also has the fields `share` and `taken`.
 const TO_ONE: u8 = 0x10;
+
+/// The bit of a class's demand that shows a queue. Amounts are capped below it.
+const HAS_QUEUE: u64 = 1 << 48;
+const MAX_AMOUNT: u64 = HAS_QUEUE - 1;
 
 /// Minimum encoded size in bytes of one caller class's entry: its id and three one-byte numbers.
 const MIN_CLASS: usize = 4 + 1 + 1 + 1;
@@ -34,9 +39,11 @@ pub(super) fn fields(shares: &Shares, row: Option<(Key, WindowId)>) -> Vec<u8> {
     put_number(shares.classes.len().min(MAX_ENCODED_CLASSES) as u64, &mut out);
     for class in shares.classes.iter().take(MAX_ENCODED_CLASSES) {
         out.extend_from_slice(&class.class.bits().to_be_bytes());
+        let used = class.used.min(MAX_AMOUNT);
+        let demand = class.asked.min(MAX_AMOUNT) | if class.has_queue { HAS_QUEUE } else { 0 };
         // The lowest bit holds `is_short`.
-        put_number(class.used.min(u64::MAX / 2) * 2 + u64::from(class.is_short), &mut out);
-        put_number(class.asked.saturating_sub(class.used), &mut out);
+        put_number(used * 2 + u64::from(class.is_short), &mut out);
+        put_number(demand.saturating_sub(used), &mut out);
         put_number(class.can, &mut out);
         if shares.share.is_some() {
             put_number(zigzag(class.taken), &mut out);
@@ -64,12 +71,16 @@ impl Reader<'_> {
         for _ in 0..count {
             let class = ClassId::from_bits(u32::from_be_bytes(self.array()?));
             let used_and_flag = self.number()?;
-            let used = used_and_flag / 2;
+            let used = (used_and_flag / 2).min(MAX_AMOUNT);
             let is_short = used_and_flag % 2 == 1;
-            let asked = used.checked_add(self.number()?).ok_or(WireError::Number)?;
+
+            let demand = used.checked_add(self.number()?).ok_or(WireError::Number)?;
+            let asked = (demand & !HAS_QUEUE).min(MAX_AMOUNT);
+            let has_queue = demand & HAS_QUEUE != 0;
+
             let can = self.number()?;
             let taken = if is_to_one { unzigzag(self.number()?) } else { 0 };
-            classes.push(ClassShare { class, used, asked, can, is_short, taken });
+            classes.push(ClassShare { class, used, asked, can, is_short, has_queue, taken });
         }
         Ok(Some(Shares { key, window, version, classes, share }))
     }

@@ -8,10 +8,14 @@
 //!         | 0 ask: need want | 16 recall | 32 give, 48 alone: left denied | 64 return: left | 80 full
 //!         | 96 unplaced: total asked | 112 hand over | 128 handed over: callers seats | 144 received: callers
 //! ```
+//!
+//! A usage report has the code of `received`, with 2^34 plus its kind as the number of callers, which no handoff
+//! reaches. Its `used`, `left` and `in_flight` take the places of `given`, `had` and `owed`.
 
 use super::fields::{Reader, SAME_LIMIT, SAME_QUOTA, SAME_WINDOW, WireError, put_key_and_window, same_as};
 use crate::ledger::{CallerOp, CallerUpdate};
 use crate::message::leb128::put_number;
+use crate::message::report::{Kind, Usage};
 use crate::quota::{CallerId, Key, WindowId};
 
 /// Codes for the kind of request or reply about a caller's limit, stored in the high four bits of the flags.
@@ -25,6 +29,11 @@ const UNPLACED: u8 = 0x60;
 const HAND_OVER: u8 = 0x70;
 const HANDED_OVER: u8 = 0x80;
 const RECEIVED: u8 = 0x90;
+
+/// Returns the number of callers that marks a usage report of this kind.
+const fn report_marker(kind: Kind) -> u64 {
+    (1 << 34) + kind as u64
+}
 
 /// Encodes an update on one caller's limit. `previous` is the quota key and window of the previous such message in the
 /// payload, which are omitted if they match.
@@ -40,18 +49,23 @@ pub(super) fn fields(totals: &CallerUpdate, previous: Option<(Key, WindowId)>) -
         CallerOp::HandOver => (HAND_OVER, [None, None]),
         CallerOp::HandedOver { callers, seats } => (HANDED_OVER, [Some(callers), Some(seats)]),
         CallerOp::Received { callers } => (RECEIVED, [Some(callers), None]),
+        CallerOp::Report { kind, .. } => (RECEIVED, [Some(report_marker(kind)), None]),
+    };
+    let [given, had, owed] = match totals.say {
+        CallerOp::Report { usage, .. } => [usage.used, usage.left, usage.in_flight],
+        _ => [totals.given, totals.had, totals.owed],
     };
 
     let mut out = vec![code | left_out];
     put_key_and_window(totals.key, totals.window, left_out, &mut out);
     out.extend_from_slice(&totals.caller.bits().to_be_bytes());
-    put_number(totals.given, &mut out);
-    put_number(totals.had, &mut out);
+    put_number(given, &mut out);
+    put_number(had, &mut out);
     for operand in operands.into_iter().flatten() {
         put_number(operand, &mut out);
     }
-    if totals.owed > 0 {
-        put_number(totals.owed, &mut out);
+    if owed > 0 {
+        put_number(owed, &mut out);
     }
     out
 }
@@ -86,6 +100,13 @@ impl Reader<'_> {
 
         // The writer omits `owed` if it is 0.
         let owed = if self.0.is_empty() { 0 } else { self.number()? };
+
+        if let CallerOp::Received { callers } = say
+            && let Some(kind) = Kind::ALL.into_iter().find(|kind| report_marker(*kind) == callers)
+        {
+            let usage = Usage { used: given, left: had, in_flight: owed };
+            return Ok(Some(CallerUpdate::report(key, window, caller, kind, usage)));
+        }
         Ok(Some(CallerUpdate { key, window, caller, given, had, owed, say }))
     }
 }

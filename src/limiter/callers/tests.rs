@@ -207,7 +207,7 @@ fn a_debt_ends_when_the_parts_of_all_replicas_are_repaid_or_expire() {
     let debt = |limit| caller(limit).fleet_debts().next().unwrap();
     caller(100).own_debts().owe(quota, 350, Timestamp::NEVER);
     let owed = Owed { lasting: 140, per_window: 100, ..Owed::default() };
-    let report = Message::from_debt(&DebtMessage::Report(DebtKey::new(caller(100).id, quota), owed).encode());
+    let report = Message::Debt(DebtMessage::Report(DebtKey::new(caller(100).id, quota), owed));
     limiter.with_ledger(|ledger, now| ledger.handle_message(ReplicaId::from_bits(1), report, now));
     assert_eq!((debt(100).amount(), debt(100).end()), (490, minutes(6)));
     assert_eq!([10, 11].map(|needed| debt(100).leaves(needed)), [Some(minutes(5)), Some(minutes(6))]);

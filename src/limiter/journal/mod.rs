@@ -77,7 +77,7 @@ impl Journal {
         }
 
         // `last_run` is how far time had certainly advanced in the previous run. It protects the rows against a clock
-        // that has jumped ahead since. An earlier release may have written to the log since it was sealed.
+        // that has jumped ahead since. The log may have been written to since it was sealed.
         let sealed_at = seal.as_ref().map(|seal| seal.time);
         let last_run = if intact.is_some() { sealed_at } else { sealed_at.max(latest_start) };
 

@@ -5,8 +5,8 @@
 //!
 //! ```text
 //! message = 0 status | 1 updates | 2 ack | 3 ask | 4 reply | 5 received | 6 pull | 7 page | 8 inherit | 9 balances
-//! status  = version echo digest:8 writer flags [epoch:8 successor predecessor]
-//! flags   = 1 wants reply, 2 active, 4 settled, 8 blocking, 16 counts you, 32 the last three fields follow,
+//! status  = version echo digest:8 writer flags epoch:8 successor predecessor
+//! flags   = 1 wants reply, 2 active, 4 settled, 8 blocking, 16 counts you, 32 always set,
 //!           64 lacks members, 128 would inherit, 256 has your share
 //! updates = from to count (key row state [count row*])*
 //! state   = twice the amount in flight, plus 1 for a proposal, whose rows follow
@@ -43,17 +43,13 @@ impl Message {
 
                 let Status { wants_reply, is_active, is_settled, is_blocking, counts_you, .. } = *status;
                 let flags = [wants_reply, is_active, is_settled, is_blocking, counts_you];
-                // The leading `true` is the flag that says that the fields of the succession follow.
-                let more = status.succession.map(|succession| {
-                    [true, succession.lacks_members, succession.would_inherit, succession.has_your_share]
-                });
-                let flags = flags.into_iter().chain(more.into_iter().flatten());
+                let Succession { epoch, successor, predecessor, lacks_members, would_inherit, has_your_share } =
+                    status.succession;
+                let flags = flags.into_iter().chain([true, lacks_members, would_inherit, has_your_share]);
                 // The first flag becomes the lowest bit.
                 out.numbers([flags.rev().fold(0, |bits, flag| bits << 1 | u64::from(flag))]);
 
-                if let Some(Succession { epoch, successor, predecessor, .. }) = status.succession {
-                    out.word(epoch).numbers([successor, predecessor]);
-                }
+                out.word(epoch).numbers([successor, predecessor]);
             }
             Self::Updates { span, updates } => {
                 out.numbers([1, span.from, span.to, updates.len() as u64]);
@@ -319,16 +315,12 @@ impl Decoder<'_> {
         let flags = self.number()?;
         let [wants_reply, is_active, is_settled, is_blocking, counts_you, more @ ..]: [bool; 9] =
             std::array::from_fn(|bit| flags >> bit & 1 == 1);
+        let [_, lacks_members, would_inherit, has_your_share] = more;
 
-        let mut succession = None;
-        // The first of these flags is unset if the sender's release does not pass shares on.
-        if let [true, lacks_members, would_inherit, has_your_share] = more {
-            let epoch = self.word()?;
-            let successor = self.number()?;
-            let predecessor = self.number()?;
-            succession =
-                Some(Succession { epoch, successor, predecessor, lacks_members, would_inherit, has_your_share });
-        }
+        let epoch = self.word()?;
+        let successor = self.number()?;
+        let predecessor = self.number()?;
+        let succession = Succession { epoch, successor, predecessor, lacks_members, would_inherit, has_your_share };
 
         Some(Status {
             version,

@@ -76,8 +76,7 @@ pub(crate) struct Status {
     pub(super) is_blocking: bool,
     /// The sender counts the receiver as a member.
     pub(super) counts_you: bool,
-    /// `None` if the sender's release does not pass shares on.
-    pub(super) succession: Option<Succession>,
+    pub(super) succession: Succession,
 }
 
 /// The part of a status that concerns passing shares on. Pods are named by the hashes of their ids, and zero is nobody.

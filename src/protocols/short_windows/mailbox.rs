@@ -13,9 +13,6 @@ use crate::message::debt::DebtMessage;
 use crate::message::{ReplicaId, Seat};
 use crate::quota::{EPSILON, Timestamp, WindowLength};
 
-/// The first wire version that supports [`CallerUpdate`].
-const MIN_WIRE_VERSION: u8 = 3;
-
 /// Maximum number of queued incoming messages. The limiter reads them as soon as the frame is handled.
 const MAX_INBOX: usize = 1 << 16;
 
@@ -27,10 +24,6 @@ const MAX_LEAVERS: usize = 1_024;
 /// passes its per-caller quota to a peer.
 #[derive(Debug, Default)]
 pub(crate) struct CallerMailbox {
-    /// Whether each peer supports [`CallerUpdate`]. A peer is missing until that is known.
-    reads: BTreeMap<ReplicaId, bool>,
-    /// Whether this replica is set to use an older wire version, without per-caller limits.
-    is_disabled: bool,
     inbox: Vec<(ReplicaId, CallerUpdate)>,
     debts: Vec<(ReplicaId, DebtMessage)>,
     /// Non-urgent updates, sent with the next message to each replica or at the next tick.
@@ -60,25 +53,6 @@ pub(crate) struct CallerMailbox {
 }
 
 impl CallerMailbox {
-    /// Records the newest wire version that this replica and each peer support.
-    pub(crate) fn set_versions(&mut self, own: u8, others: &BTreeMap<ReplicaId, u8>) {
-        self.is_disabled = own < MIN_WIRE_VERSION;
-        let announced = others.iter().map(|(id, version)| (*id, *version >= MIN_WIRE_VERSION));
-        // A peer that has sent a per-caller message supports them, even if it has not announced its version yet.
-        let known = std::mem::take(&mut self.reads).into_iter().filter(|(_, reads)| *reads);
-        self.reads = known.chain(announced).collect();
-    }
-
-    /// Returns whether this replica takes part in per-caller limits.
-    pub(crate) const fn takes_part(&self) -> bool {
-        !self.is_disabled
-    }
-
-    /// Returns whether a peer supports [`CallerUpdate`], or `None` if that is not known yet.
-    pub(crate) fn is_supported_by(&self, id: ReplicaId) -> Option<bool> {
-        self.reads.get(&id).copied()
-    }
-
     /// Records the window length of a per-caller limit.
     pub(crate) fn register_window(&mut self, length: WindowLength) {
         self.windows.insert(length);
@@ -158,13 +132,11 @@ impl CallerMailbox {
     /// Drops the state of replicas that are no longer on the roster.
     pub(crate) fn retain_known(&mut self, is_known: impl Fn(ReplicaId) -> bool) {
         self.handoff_targets.retain(|of, _| is_known(*of));
-        self.reads.retain(|id, _| is_known(*id));
         self.reported_takeovers.retain(|id| is_known(*id));
     }
 
     /// Records that a peer has reported whose per-caller quota it took over when those replicas left.
     pub(crate) fn mark_takeovers_reported(&mut self, from: ReplicaId) {
-        self.reads.insert(from, true);
         self.reported_takeovers.insert(from);
     }
 
@@ -212,9 +184,9 @@ impl CallerMailbox {
     }
 
     /// Queues a peer's message about a debt for the limiter. It is dropped if the queue is full.
-    pub(crate) fn receive_debt(&mut self, from: ReplicaId, bytes: &[u8]) {
+    pub(crate) fn receive_debt(&mut self, from: ReplicaId, message: DebtMessage) {
         if self.debts.len() < MAX_INBOX {
-            self.debts.extend(DebtMessage::decode(bytes).map(|message| (from, message)));
+            self.debts.push((from, message));
         }
     }
 

@@ -315,6 +315,7 @@ fn bogus_class_updates_cannot_exceed_the_limit() {
             asked: number,
             can: number,
             is_short: version % 2 == 0,
+            has_queue: version % 2 == 1,
             taken,
         };
         let key = Key { limit: LimitId::of(DEPLOYMENT), quota: Quota::tokens(900).per_minute() };

@@ -61,12 +61,7 @@ impl Pods {
             self.define_callers(pod);
             self.fleet.list(pod, &Vec::from_iter((0..self.running.len()).map(address)));
         }
-        let versions = self.fleet.pods.iter().map(|pod| (pod.id, 3)).collect();
-        // Like the gossip loop, repeat this, because a pod forgets the versions of peers that it does not know yet.
-        for _ in 0..6 {
-            self.fleet.pods.iter().for_each(|pod| pod.limiter.with_ledger(|it, _| it.handle_versions(3, &versions)));
-            self.fleet.run(5);
-        }
+        self.fleet.run(30);
     }
 
     fn budgets(&self) -> impl Iterator<Item = Budget> {

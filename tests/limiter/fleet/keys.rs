@@ -10,9 +10,6 @@ use tokio::runtime::{Builder, Runtime};
 
 use super::Fleet;
 
-/// Pods exchange a caller's quota only if they know that their peers understand it.
-const WIRE_VERSION: u8 = 3;
-
 pub struct Key {
     /// The key's limit at each pod.
     pub payers: Vec<Rc<Payers>>,
@@ -22,9 +19,7 @@ pub struct Key {
 
 impl Key {
     pub fn new(fleet: &Fleet, quota: Quota) -> Self {
-        let versions = fleet.pods.iter().map(|pod| (pod.id, WIRE_VERSION)).collect();
         let payers = fleet.pods.iter().map(|pod| {
-            pod.limiter.with_ledger(|ledger, _| ledger.handle_versions(WIRE_VERSION, &versions));
             let caller = pod.limiter.callers("key", [quota]).unwrap().with_fleet_figures().caller(["a"]);
             let shown = CallerLabels { each: "key".into(), who: "a".into() };
             Rc::new(Payers {

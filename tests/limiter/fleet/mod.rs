@@ -147,6 +147,8 @@ pub struct Fleet {
     pub guarantees: Vec<(&'static str, f64)>,
     /// Directed links `(from, to)` that drop every message.
     pub cut: BTreeSet<(usize, usize)>,
+    /// The pods that send only rows, requests and rosters.
+    pub withholding: BTreeSet<usize>,
     /// Every message sent so far, so that tests can replay them.
     pub sent: Vec<Packet>,
     /// Each pod's clock offset in milliseconds, by the number of its address.
@@ -170,6 +172,7 @@ impl Fleet {
             classes: Vec::new(),
             guarantees: Vec::new(),
             cut: BTreeSet::new(),
+            withholding: BTreeSet::new(),
             sent: Vec::new(),
             offsets: BTreeMap::new(),
             state: None,
@@ -360,7 +363,10 @@ impl Fleet {
 
     /// Delivers a packet if the link is up and the receiver is alive.
     pub fn deliver(&mut self, packet: &Packet) {
-        if self.cut.contains(&(packet.from, packet.to)) {
+        let is_addition =
+            !matches!(packet.message, None | Some(Message::Row(_) | Message::Request(_) | Message::Roster(_)));
+        let is_withheld = is_addition && self.withholding.contains(&packet.from);
+        if is_withheld || self.cut.contains(&(packet.from, packet.to)) {
             return;
         }
         self.force(packet);

@@ -405,6 +405,7 @@ fn limits_held_for_peers_are_capped() {
         reserved: 0,
         refunded: 0,
         given: Vec::new(),
+        is_settled: false,
         spendable: 0,
         demand: 0,
         typical: 0,

@@ -40,9 +40,7 @@ impl Pods {
         let pod = self.fleet.start(slot, Directory::Static, self.settings);
         self.fleet.pods[pod].limiter.set_lost_pods(self.lost_pods);
         self.fleet.list(pod, &[0, 1, 2].map(address));
-        let versions = self.fleet.pods.iter().map(|pod| (pod.id, 3)).collect();
         self.fleet.run(1);
-        self.fleet.pods.iter().for_each(|it| it.limiter.with_ledger(|ledger, _| ledger.handle_versions(3, &versions)));
         pod
     }
 

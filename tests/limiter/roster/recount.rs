@@ -403,5 +403,5 @@ fn delayed_recount_names_its_cause() {
     list(&mut fleet);
     assert_eq!(logged(&mut fleet), [""; 0]);
     lose(&mut fleet, 1);
-    assert_logs(&mut fleet, &["4350 tokens of", "pod-3 runs an earlier release"]);
+    assert_logs(&mut fleet, &["4350 tokens of", "pod-3 has lost_pods: keep"]);
 }

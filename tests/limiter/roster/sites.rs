@@ -54,7 +54,6 @@ impl Sites {
     /// During a cut, the other site's name is empty.
     fn look_up(&self) {
         let live = || self.fleet.pods.iter().enumerate().filter(|(_, pod)| pod.alive);
-        let versions = live().map(|(_, pod)| (pod.id, 3)).collect();
         for (number, pod) in live() {
             let answers = [0, 1].map(|site| {
                 let listed = live().filter(|(it, _)| it % 2 == site && !self.fleet.cut.contains(&(*it, number)));
@@ -69,7 +68,6 @@ impl Sites {
             pod.limiter.with_ledger(|ledger, now| {
                 ledger.handle_names(answers.into(), now);
                 ledger.handle_listing(&union, now);
-                ledger.handle_versions(3, &versions);
             });
         }
     }

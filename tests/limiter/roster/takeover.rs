@@ -1,6 +1,7 @@
 //! The conditions of a takeover, one by one. The simulator's `whole-limit` combines them.
 
 mod amounts;
+mod new_peers;
 mod records;
 
 use std::net::SocketAddr;
@@ -90,13 +91,11 @@ impl Pods {
         let listed = |name: usize| addresses.iter().skip(name).step_by(self.names).copied().collect();
         let answer = |name: usize| NameAnswer { name: format!("name-{name}"), listed: listed(name), error: None };
         let names: Vec<NameAnswer> = (0..self.names).map(answer).collect();
-        let versions = self.fleet.pods.iter().map(|pod| (pod.id, 3)).collect();
         for _ in 0..seconds {
             for pod in self.live() {
                 self.fleet.pods[pod].limiter.with_ledger(|ledger, now| {
                     ledger.handle_names(names.clone(), now);
                     ledger.handle_listing(&addresses, now);
-                    ledger.handle_versions(3, &versions);
                 });
             }
             self.fleet.run(10);
@@ -519,7 +518,7 @@ fn restarted_pod_gives_up_a_minutes_stored_rights_before_its_first_request() {
     assert_eq!(pods.fleet.drain_all(1), 0);
 }
 
-/// Without the preset, this release writes and gossips what 0.6.0 does.
+/// Without the preset, pods neither store nor gossip the usage.
 #[test]
 fn usage_of_pods_without_takeovers_is_not_issued_again() {
     for quota in [hour(), daily_bucket()] {

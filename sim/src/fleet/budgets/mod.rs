@@ -20,7 +20,7 @@ use self::oracle::Oracle;
 use super::waker::Woken;
 use crate::Micros;
 use crate::budgets::Spend;
-use crate::scenario::{Layer, Plan};
+use crate::scenario::Plan;
 
 pub(super) use self::copies::MAX_DELAY;
 
@@ -86,8 +86,8 @@ pub(super) struct BudgetRun {
 impl BudgetRun {
     pub(super) fn new(plan: &Plan) -> Self {
         let amount = plan.budgets.as_ref().map_or(0, |budgets| budgets.amount);
-        // Whole pods learn each other's releases through chitchat, which takes longer.
-        let introduction = if plan.layer == Layer::Events { 1_500_000 } else { 3_500_000 };
+        // A new peer may withhold its messages about usage for the first second.
+        let introduction = 1_500_000;
         let oracle = Oracle::new(Copies::new(plan.interval.as_micros() as Micros, introduction), amount);
         Self { oracle, amount, logs: BTreeMap::new(), changed_at: None, is_probing: false, has_recovered: false }
     }

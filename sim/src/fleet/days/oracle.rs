@@ -73,8 +73,8 @@ impl World {
         self.versions[self.version_of(self.replicas[replica].slot)].first().map_or(0, |quota| quota.amount())
     }
 
-    pub(in crate::fleet) fn runs_old_release(&self, replica: usize) -> bool {
-        self.plan.days.as_ref().is_some_and(|days| days.old_release.contains(&self.replicas[replica].born))
+    pub(in crate::fleet) fn ignores_recounts(&self, replica: usize) -> bool {
+        self.plan.days.as_ref().is_some_and(|days| days.without_recounts.contains(&self.replicas[replica].born))
     }
 
     fn keeps_shares(&self) -> bool {
@@ -166,7 +166,7 @@ impl World {
                     && self.plan.settings.first_window == FirstWindow::Admit;
                 let since = if is_first { 0 } else { self.at + LEAD + self.ticks(1) };
                 self.days.pods[replica].joined = Some(self.at);
-                self.days.pods[replica].since = (!self.runs_old_release(replica)).then_some(since);
+                self.days.pods[replica].since = (!self.ignores_recounts(replica)).then_some(since);
             }
             Note::Roster(RosterNote::GaveUp { .. }) => self.days.gave_up |= is_cut,
             Note::Roster(RosterNote::Gone { replica: dead, .. }) if is_cut => {

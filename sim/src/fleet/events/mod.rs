@@ -7,13 +7,10 @@
 
 mod boundary;
 mod recount_bugs;
-mod silence_bugs;
 mod slot_bugs;
 mod steps;
 mod takeover_bugs;
 mod usage_bugs;
-
-use std::net::SocketAddr;
 
 use quotum::cluster::fragment::Assembler;
 use quotum::cluster::frame::{Frames, KeyRing};
@@ -34,22 +31,18 @@ pub(super) struct LoopState {
     timeout_ms: u64,
     /// The revision of the member list from which the outbox's peer list was last updated.
     revision: u64,
-    /// The peer list last given to the outbox, or empty if some peer's protocol version was still unknown.
-    /// `refresh_peers` does nothing while the peers equal this list.
-    negotiated_peers: Vec<(ReplicaId, SocketAddr)>,
 }
 
 impl LoopState {
-    pub(super) fn new(id: ReplicaId, wire: u8) -> Self {
-        let frames = Frames::new(KeyRing::of(super::KEY), super::CLUSTER, id).up_to(wire);
+    pub(super) fn new(id: ReplicaId) -> Self {
+        let frames = Frames::new(KeyRing::of(super::KEY), super::CLUSTER, id);
         Self {
             inbox: Inbox::new(frames.clone()),
             frames,
             assembler: Assembler::default(),
-            outbox: Outbox::new(id, wire),
+            outbox: Outbox::new(id),
             timeout_ms: u64::MAX,
             revision: 0,
-            negotiated_peers: Vec::new(),
         }
     }
 }
@@ -58,37 +51,7 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat()
 }
 
-fn describe_recount(fields: &[u64]) -> String {
-    fn list<const N: usize>(fields: &[u64], entry: impl Fn(&[u64; N]) -> String) -> String {
-        fields.as_chunks().0.iter().map(entry).collect::<Vec<_>>().join(", ")
-    }
-
-    let poll = |[end, .., amount]: &[u64; 5]| format!("{amount} until {end}");
-    let tally = |[.., view, amount, configured, stake, used, debt]: &[u64; 10]| {
-        let stake = *stake as i64;
-        format!("view {view:x} amount {amount} configured {configured} stake {stake} used {used} debt {debt}")
-    };
-    let row = |[.., high, low, reserved, refunded]: &[u64; 8]| {
-        let id = ReplicaId::from_bits(u128::from(*high) << 64 | u128::from(*low));
-        format!("{id} reserved {reserved} refunded {refunded}")
-    };
-
-    match fields {
-        [0, since, founded, hashes @ ..] => format!("recount summary: since {since} founded {founded} {hashes:x?}"),
-        [1, number, windows @ ..] => format!("recount poll {number}: {}", list(windows, poll)),
-        [2, number, tallies @ ..] => format!("recount reply {number}: {}", list(tallies, tally)),
-        [3, number, ..] => format!("recount fetch {number}"),
-        [4, number, rest @ ..] if rest.len() >= 7 => format!("recount page {number}: {}", list(&rest[7..], row)),
-        [5] => "recount receipt".to_owned(),
-        _ => format!("recount {fields:?}"),
-    }
-}
-
 fn describe(message: &Message) -> String {
-    if let Some(bytes) = message.to_savings() {
-        return format!("savings {:?}", recount_bugs::numbers(&bytes));
-    }
-
     match message {
         Message::Row(row) => format!(
             "row of {} for {:?} v{}: reserved {} refunded {} spendable {} given {:?}",
@@ -105,13 +68,13 @@ fn describe(message: &Message) -> String {
         Message::Digest(digest) => format!("digest {digest:016x}"),
         Message::Totals(totals) => format!("{totals:?}"),
         Message::Seat(seat) => format!("{seat:?}"),
-        Message::Heir(of) => match (message.to_usage(), message.to_slots(), message.to_silence()) {
-            (Some(bytes), ..) => format!("usage {}", hex(&bytes)),
-            (.., Some(bytes)) => format!("silence {}", hex(&bytes)),
-            (_, Some(bytes), _) => format!("slots {}", hex(&bytes)),
-            _ => recount_bugs::fields(message)
-                .map_or_else(|| format!("handoff target of {of:?}"), |fields| describe_recount(&fields)),
-        },
+        Message::Heir(of) => format!("handoff target of {of:?}"),
+        Message::LongWindows(bytes) => format!("usage {}", hex(bytes)),
+        Message::Slots(bytes) => format!("slots {}", hex(bytes)),
+        Message::Silence(silence) => format!("silence {silence:?}"),
+        Message::Recount(recount) => format!("recount {recount:?}"),
+        Message::Savings(savings) => format!("{savings:?}"),
+        Message::Debt(debt) => format!("debt {debt:?}"),
         Message::Pause(limit, until) => format!("{limit:?} pauses until {until:?}"),
         Message::Roster(roster) => {
             let members: Vec<String> = roster

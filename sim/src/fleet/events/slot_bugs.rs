@@ -12,7 +12,7 @@ const CLOSE: u8 = 6;
 
 /// Alters a message, if it is about slots and the planted bug applies to it.
 pub(super) fn corrupt(canary: Canary, is_from_leaving_pod: bool, message: &mut Message) {
-    let Some(mut bytes) = message.to_slots() else { return };
+    let Message::Slots(bytes) = message else { return };
 
     let mut at = 16;
     let mut is_snapshot = false;
@@ -28,6 +28,4 @@ pub(super) fn corrupt(canary: Canary, is_from_leaving_pod: bool, message: &mut M
         }
         at += 1 + length;
     }
-
-    *message = Message::from_slots(&bytes);
 }

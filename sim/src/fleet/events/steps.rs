@@ -1,14 +1,12 @@
 //! Ticks, timeouts and datagrams of each replica's ledger.
 
-use std::collections::BTreeMap;
-
 use quotum::Timestamp;
 use quotum::cluster::fragment::{Assembled, Kind};
 use quotum::cluster::frame::{MAX_AGE, MAX_DATAGRAM, MAX_PAYLOAD};
 use quotum::cluster::inbox::Content;
 use quotum::cluster::outbox::Parcel;
 use quotum::cluster::wire;
-use quotum::ledger::{Contact, Ledger, Message, Note, Proof, ReplicaId, RosterNote, Target, Transmit};
+use quotum::ledger::{Contact, Ledger, Message, Note, Proof, RosterNote, Target, Transmit};
 
 use super::{LoopState, describe};
 use crate::Micros;
@@ -18,9 +16,6 @@ use crate::fleet::network::{Bytes, Datagram};
 use crate::fleet::queue::Event;
 use crate::fleet::replica::{Drive, Process};
 use crate::fleet::world::World;
-
-/// The time from a replica's start until its peers know which gossip protocol version it supports.
-const ANNOUNCED_AFTER: Micros = 1_000_000;
 
 impl World {
     fn loop_state(&mut self, replica: usize) -> Option<&mut LoopState> {
@@ -114,13 +109,8 @@ impl World {
             self.reach("replayed request");
         }
 
-        let is_recent_release = messages.iter().any(|message| matches!(message, Message::Heir(_) | Message::Totals(_)));
         if let Some(loop_state) = self.loop_state(replica) {
             loop_state.outbox.heard(contact.from, contact.sent_at);
-            if is_recent_release {
-                // As in the production loop, the reply need not wait until the peer has announced its version.
-                loop_state.outbox.raise_version(contact.from, crate::fleet::WIRE_VERSION);
-            }
         }
 
         self.with(replica, |ledger, now| {
@@ -150,31 +140,15 @@ impl World {
             if loop_state.revision != revision {
                 loop_state.revision = revision;
                 loop_state.outbox.set_peers(&ledger.peers());
-                // A leaving peer can drop out of the list and return before the next tick.
-                loop_state.negotiated_peers.clear();
             }
         });
     }
 
-    /// Updates the list of peers that a replica sends to, and their protocol versions. A peer's version becomes known 1
-    /// s after it starts, to imitate chitchat, the gossip library that announces it in production.
+    /// Updates the list of peers that a replica sends to.
     pub(in crate::fleet) fn refresh_peers(&mut self, replica: usize) {
-        let Some(process) = &self.replicas[replica].process else { return };
-        let peers = process.limiter.with_ledger(|ledger, _| ledger.peers());
-        if matches!(&process.drive, Drive::Simulated(loop_state) if loop_state.negotiated_peers == peers) {
-            return;
-        }
-
-        let known = peers.iter().filter_map(|(id, _)| Some((*id, &self.replicas[*self.by_id.get(id)?])));
-        let announced = known.filter(|(_, peer)| peer.born + ANNOUNCED_AFTER <= self.at);
-        let versions: BTreeMap<ReplicaId, u8> = announced.map(|(id, peer)| (id, peer.wire)).collect();
-        process.limiter.with_ledger(|ledger, _| ledger.handle_versions(self.replicas[replica].wire, &versions));
-
-        if let Some(loop_state) = self.loop_state(replica) {
-            loop_state.outbox.set_peers(&peers);
-            let all_announced = versions.len() == peers.len();
-            loop_state.outbox.set_versions(versions);
-            loop_state.negotiated_peers = if all_announced { peers } else { Vec::new() };
+        if let Some(Process { limiter, drive: Drive::Simulated(loop_state), .. }) = &mut self.replicas[replica].process
+        {
+            loop_state.outbox.set_peers(&limiter.with_ledger(|ledger, _| ledger.peers()));
         }
     }
 
@@ -291,8 +265,8 @@ impl World {
                 Bytes::Sealed(frame)
             } else {
                 let contact = Contact { from: self.replicas[replica].id, sent_at, echo: parcel.echo };
-                let Parcel { receiver, version, payload, .. } = parcel;
-                Bytes::Open { contact, receiver, version, payload }
+                let Parcel { receiver, payload, .. } = parcel;
+                Bytes::Open { contact, receiver, payload }
             };
 
             let from_slot = self.replicas[replica].slot;
@@ -319,7 +293,6 @@ impl World {
 
     fn open(&mut self, replica: usize, datagram: Datagram, now: Timestamp) -> Option<(Contact, Vec<Message>)> {
         let me = self.replicas[replica].id;
-        let newest = self.replicas[replica].wire;
         let loop_state = self.loop_state(replica)?;
 
         match datagram.bytes {
@@ -330,10 +303,9 @@ impl World {
                     Content::Nothing | Content::Chitchat(_) => Some((received.contact, Vec::new())),
                 }
             }
-            Bytes::Open { contact, receiver, version, payload } => {
+            Bytes::Open { contact, receiver, payload } => {
                 // Unencrypted datagrams bypass `Frames::open`, so repeat its checks here, in the same order.
-                if !(wire::OLDEST_WIRE_VERSION..=newest).contains(&version)
-                    || contact.from == me
+                if contact.from == me
                     || receiver.is_some_and(|receiver| receiver != me)
                     || now.since(contact.sent_at) > MAX_AGE
                     || contact.sent_at.since(now) > MAX_AGE
@@ -341,14 +313,14 @@ impl World {
                     return None;
                 }
 
-                match loop_state.assembler.accept(contact.from, version, &payload, now).ok()? {
+                match loop_state.assembler.accept(contact.from, &payload, now).ok()? {
                     Assembled::Empty => Some((contact, Vec::new())),
                     Assembled::Partial => {
                         self.reached.insert("fragments");
                         Some((contact, Vec::new()))
                     }
                     Assembled::Whole(Kind::Messages, bytes) => {
-                        let messages = wire::decode(version, contact.from, &bytes).ok()?;
+                        let messages = wire::decode(contact.from, &bytes).ok()?;
                         Some((contact, messages))
                     }
                     Assembled::Whole(..) => Some((contact, Vec::new())),

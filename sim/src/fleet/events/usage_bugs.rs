@@ -30,22 +30,22 @@ struct Status {
 impl UsageBugs {
     /// Alters a message from one pod to another, if it is about usage and the planted bug applies to it.
     pub(super) fn corrupt(&mut self, canary: Canary, from: ReplicaId, to: ReplicaId, message: &mut Message) {
-        let Some(mut bytes) = message.to_usage() else { return };
+        let Message::LongWindows(bytes) = message else { return };
         if bytes[0] == STATUS {
-            let digest = skip(&bytes, 0, 3);
+            let digest = skip(bytes, 0, 3);
             let members_digest = bytes[digest..digest + 8].to_vec();
             let writer_id = bytes[digest + 9..digest + 17].to_vec();
             self.0.insert(from, Status { members_digest, writer_id });
         }
 
         match (canary, bytes[0]) {
-            (Canary::ObjectionsRemoved, ACK) => replace_after(&mut bytes, 4, &[0]),
-            (Canary::RowsNotStored, UPDATES) => replace_after(&mut bytes, 3, &[0]),
-            (Canary::PullAnsweredEmpty, PAGE) => replace_after(&mut bytes, 2, &[0, 0]),
-            (Canary::LoanCreditedTwice, REPLY) => scale_loan(&mut bytes, 2),
-            (Canary::LoanDropped, REPLY) => scale_loan(&mut bytes, 0),
+            (Canary::ObjectionsRemoved, ACK) => replace_after(bytes, 4, &[0]),
+            (Canary::RowsNotStored, UPDATES) => replace_after(bytes, 3, &[0]),
+            (Canary::PullAnsweredEmpty, PAGE) => replace_after(bytes, 2, &[0, 0]),
+            (Canary::LoanCreditedTwice, REPLY) => scale_loan(bytes, 2),
+            (Canary::LoanDropped, REPLY) => scale_loan(bytes, 0),
             (Canary::AgreementClaimed, STATUS) => {
-                let digest = skip(&bytes, 0, 3);
+                let digest = skip(bytes, 0, 3);
                 if let Some(receiver) = self.0.get(&to) {
                     bytes[digest..digest + 8].copy_from_slice(&receiver.members_digest);
                 }
@@ -58,10 +58,8 @@ impl UsageBugs {
                     }
                 }
             }
-            _ => return,
+            _ => {}
         }
-
-        *message = Message::from_usage(&bytes);
     }
 }
 

@@ -9,7 +9,6 @@ use quotum::{Slot, SlotDenied};
 use super::{SlotLoad, Step};
 use crate::Micros;
 use crate::canary::Canary;
-use crate::fleet::WIRE_VERSION;
 use crate::fleet::queue::Event;
 use crate::fleet::world::World;
 use crate::in_flight::{Call, PROBE};
@@ -63,7 +62,7 @@ impl World {
             let replica = &self.replicas[*number];
             let is_ready =
                 || replica.process.iter().any(|it| it.limiter.with_ledger(|ledger, now| ledger.is_ready(now)));
-            replica.serves() && replica.wire >= WIRE_VERSION && (!needs_readiness || is_ready())
+            replica.serves() && (!needs_readiness || is_ready())
         };
         (0..self.replicas.len()).filter(serves).collect()
     }

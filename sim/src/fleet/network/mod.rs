@@ -28,7 +28,7 @@ pub(super) enum Bytes {
     /// An encrypted frame, as sent on the wire.
     Sealed(Vec<u8>),
     /// An unencrypted frame. Skipping encryption cuts the run time by 80%.
-    Open { contact: Contact, receiver: Option<ReplicaId>, version: u8, payload: Vec<u8> },
+    Open { contact: Contact, receiver: Option<ReplicaId>, payload: Vec<u8> },
 }
 
 /// The network faults that are currently active.

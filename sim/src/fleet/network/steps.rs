@@ -1,7 +1,7 @@
 //! Sending, delivery and forgery of datagrams.
 
-use quotum::cluster::wire::{self, OLDEST_WIRE_VERSION, WIRE_VERSION};
-use quotum::ledger::ReplicaId;
+use quotum::cluster::wire;
+use quotum::ledger::Message;
 
 use super::{Bytes, Datagram};
 use crate::Micros;
@@ -9,17 +9,8 @@ use crate::fleet::budgets::MAX_DELAY;
 use crate::fleet::queue::Event;
 use crate::fleet::world::World;
 
-/// Byte offsets of the protocol version and the receiver's id in a gossip datagram's header.
+/// The byte offset of the wire version in a gossip datagram's header.
 const VERSION: usize = 3;
-const RECEIVER: std::ops::Range<usize> = 32..48;
-
-/// The deadline for learning peers' protocol versions in gossip intervals, for large fleets that gossip less often. It
-/// equals `ANNOUNCED` at 100 pods, where the interval is 250 ms.
-const ROUNDS: Micros = 40;
-
-/// The time after the last membership change by which all pods must know each other's protocol versions, even on lossy
-/// links.
-const ANNOUNCED: Micros = 10_000_000;
 
 impl World {
     pub(in crate::fleet) fn send_datagram(&mut self, datagram: Datagram) {
@@ -90,13 +81,13 @@ impl World {
                 }
                 // Without encryption, a corrupted payload that still decodes would act like a message from a key
                 // holder. Truncate the payload instead, so that the decoder must reject it.
-                Bytes::Open { payload, version, contact, .. } => {
+                Bytes::Open { payload, contact, .. } => {
                     let cut = flip as usize % payload.len().max(1);
                     payload.truncate(cut);
                     payload.push(0xee);
                     // A message about slots ends with a fixed-width number, which that byte may have completed.
-                    let decoded = wire::decode(*version, contact.from, &payload[1..]);
-                    if decoded.is_ok_and(|messages| messages.last().is_some_and(|last| last.to_slots().is_some())) {
+                    let decoded = wire::decode(contact.from, &payload[1..]);
+                    if decoded.is_ok_and(|messages| matches!(messages.last(), Some(Message::Slots(_)))) {
                         payload.push(0xee);
                     }
                 }
@@ -106,63 +97,17 @@ impl World {
             self.queue.push(self.at + delay, Event::Datagram(Box::new(forged)));
         }
 
-        if self.links.other_versions > 0.0 && self.network_rng.chance(self.links.other_versions) {
-            let mut forged = datagram.clone();
-            match &mut forged.bytes {
-                // Raise the protocol version in the header. Even a receiver that supports that version rejects the
-                // datagram, because the version byte is authenticated.
-                Bytes::Sealed(bytes) => bytes[VERSION] = bytes[VERSION].wrapping_add(1),
-                Bytes::Open { version, .. } => *version = WIRE_VERSION + 1,
-            }
+        // Only an encrypted frame has a header, and so a version.
+        if self.links.other_versions > 0.0
+            && let Bytes::Sealed(frame) = &datagram.bytes
+            && self.network_rng.chance(self.links.other_versions)
+        {
+            let mut frame = frame.clone();
+            frame[VERSION] = frame[VERSION].wrapping_add(1);
+            let forged = Datagram { bytes: Bytes::Sealed(frame), ..datagram.clone() };
 
             let delay = self.delay();
             self.queue.push(self.at + delay, Event::Datagram(Box::new(forged)));
-        }
-    }
-
-    /// Records and checks the protocol version of an arriving datagram. One meant for an earlier process at this
-    /// address is not checked. If its version is too new for this process, it is counted, so that dropping it is not
-    /// reported as a bug.
-    fn note_version(&mut self, replica: usize, datagram: &Datagram) {
-        let (version, receiver) = match &datagram.bytes {
-            Bytes::Open { version, receiver, .. } => (*version, *receiver),
-            Bytes::Sealed(bytes) => {
-                let receiver = bytes.get(RECEIVER).and_then(|bytes| bytes.try_into().ok()).map(u128::from_be_bytes);
-                let receiver = receiver.filter(|bits| *bits != 0).map(ReplicaId::from_bits);
-                (bytes.get(VERSION).copied().unwrap_or(0), receiver)
-            }
-        };
-
-        let Some(receiver) = receiver else { return };
-        if receiver != self.replicas[replica].id {
-            let newer = version > self.replicas[replica].wire;
-            self.replicas[replica].misdirected += u64::from(newer);
-        } else {
-            self.reach(match version {
-                OLDEST_WIRE_VERSION => "a frame of the oldest version",
-                WIRE_VERSION => "a frame of the newest version",
-                _ => "a frame of a version in between",
-            });
-            self.check_announced(replica, datagram.from_slot, version);
-        }
-    }
-
-    /// Checks that a pod sends the newest protocol version that both sides support, once they have had time to
-    /// negotiate it. Applies only to runs with complete pods, because the simulator otherwise sets the versions itself.
-    fn check_announced(&mut self, replica: usize, from_slot: usize, version: u8) {
-        if self.pods.is_none() {
-            return;
-        }
-        let Some(sender) = self.at_slot(from_slot) else { return };
-
-        let newest = self.replicas[replica].wire.min(self.replicas[sender].wire);
-        let announced = ANNOUNCED.max(ROUNDS * self.plan.interval.as_micros() as Micros);
-        if version < newest && self.at > self.plan.storm.max(self.last_change) + announced {
-            self.oracle.violated(self.at, "peers use their newest common wire version", || {
-                format!(
-                    "replica {sender} sends version {version} to replica {replica}, but both support version {newest}"
-                )
-            });
         }
     }
 
@@ -181,7 +126,6 @@ impl World {
             return;
         }
 
-        self.note_version(replica, &datagram);
         if !datagram.repeated {
             self.note_arrival(datagram.from_slot, replica);
         }

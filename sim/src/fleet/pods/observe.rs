@@ -9,7 +9,6 @@ use quotum::Timestamp;
 use quotum::cluster::KeyRing;
 use quotum::cluster::fragment::{self, Kind};
 use quotum::cluster::frame::Frames;
-use quotum::cluster::wire::OLDEST_WIRE_VERSION;
 use quotum::ledger::ReplicaId;
 
 use crate::Micros;
@@ -124,16 +123,9 @@ impl World {
             return;
         }
 
-        // A pod of an older release may get newer-version datagrams meant for an earlier process at its address. It
-        // rightly drops those for their unknown version, so allow that many.
-        let misdirected = self.replicas[replica].misdirected;
-        let excused = |reason: &str, count| match reason {
-            "version" => count <= misdirected,
-            reason => EXCUSED.contains(&reason),
-        };
         let mut rejected = String::new();
         for (reason, count) in &stats.frames_rejected {
-            if *count > 0 && !excused(reason, *count) {
+            if *count > 0 && !EXCUSED.contains(reason) {
                 let _ = write!(rejected, "{count} {reason}; ");
             }
         }
@@ -178,7 +170,7 @@ impl World {
         let fragments = fragment::split(Kind::Chitchat, 1, &syn).expect("64 fragments are enough");
         let Some(pods) = &mut self.pods else { return };
         for (number, fragment) in (0u8..).zip(fragments) {
-            let bytes = stranger.seal(OLDEST_WIRE_VERSION, None, now, None, [number; 24], &fragment);
+            let bytes = stranger.seal(None, now, None, [number; 24], &fragment);
             pods.wire.deliver(address(UNUSED_SLOT), to, bytes);
         }
     }

@@ -1,14 +1,14 @@
 //! Planted bugs for complete pods, which test that the simulator's checks can fail. The pods' code is unchanged: a
 //! datagram is decrypted, altered and encrypted again in transit.
 //!
-//! Invariant: without a planted bug, no datagram is changed. One that cannot be decrypted, or that would become too
-//! large, passes through unchanged.
+//! Invariant: without a planted bug, a datagram is changed only to withhold its additions. One that cannot be
+//! decrypted, or that would become too large, passes through unchanged.
 
 use quotum::Timestamp;
 use quotum::cluster::KeyRing;
 use quotum::cluster::fragment::Kind;
 use quotum::cluster::frame::{Frames, MAX_PAYLOAD};
-use quotum::cluster::wire::{self, WIRE_VERSION};
+use quotum::cluster::wire;
 
 use super::net::Sent;
 use crate::canary::Canary;
@@ -24,9 +24,13 @@ impl World {
     }
 
     fn falsified(&mut self, sent: &Sent) -> Option<Vec<u8>> {
-        let canary = self.options.canary?;
         let from = *self.by_addr.get(&sent.from)?;
         let to = *self.by_addr.get(&sent.to)?;
+        let canary = self.options.canary;
+        if canary.is_none() && !self.withholds_additions(from, to) {
+            return None;
+        }
+
         let sender = self.replicas[from].id;
         let receiver = self.replicas[to].id;
 
@@ -36,32 +40,24 @@ impl World {
         let opened = frames(receiver).open(&mut bytes, now).ok()?;
         let contact = opened.contact;
         let addressee = opened.to;
-        let version = opened.version;
-
-        // Choose the protocol version in which the buggy pod encodes the payload, and the version that it puts in the
-        // header.
-        let is_ours = self.replicas[from].wire == WIRE_VERSION;
-        let (written, header_version) = match canary {
-            Canary::NewestToAll if is_ours => (WIRE_VERSION, WIRE_VERSION),
-            Canary::VersionNotSaid if is_ours => (WIRE_VERSION, version),
-            _ => (version, version),
-        };
 
         let (kind, body) = opened.payload.split_first()?;
         let mut payload = vec![*kind];
-        if canary == Canary::PayloadDamaged {
+        if canary == Some(Canary::PayloadDamaged) {
             payload.extend_from_slice(body);
             *payload.last_mut()? ^= u8::from(self.replicas[from].slot == 0);
         } else {
             if *kind != Kind::Messages as u8 {
                 return None;
             }
-            let mut messages = wire::decode(version, sender, body).ok()?;
-            for message in &mut messages {
-                corrupt_outgoing(canary, sender, message);
+            let mut messages = wire::decode(sender, body).ok()?;
+            if let Some(canary) = canary {
+                for message in &mut messages {
+                    corrupt_outgoing(canary, sender, message);
+                }
             }
             let received = self.incoming(to, contact.from, messages);
-            wire::encode(written, sender, &received, &mut payload);
+            wire::encode(sender, &received, &mut payload);
         }
 
         let mut nonce = [0; 24];
@@ -69,6 +65,6 @@ impl World {
             chunk.copy_from_slice(&self.network_rng.next().to_le_bytes());
         }
         let fits = payload.len() <= MAX_PAYLOAD;
-        fits.then(|| frames(sender).seal(header_version, addressee, contact.sent_at, contact.echo, nonce, &payload))
+        fits.then(|| frames(sender).seal(addressee, contact.sent_at, contact.echo, nonce, &payload))
     }
 }

@@ -1,7 +1,8 @@
-//! Tests for the messages added in wire version 3: golden bytes and forward compatibility.
+//! Tests for the additions: golden bytes and forward compatibility.
 
 use super::*;
 use crate::ledger::{CallerOp, CallerUpdate, ClassShare, Counted, Seat, Shares};
+use crate::message::report::{Kind, Usage};
 use crate::quota::CallerId;
 
 fn totals(say: CallerOp) -> CallerUpdate {
@@ -30,16 +31,15 @@ fn golden_totals() {
         format!("21154e{caller}ac020705"),
         format!("21166e{caller}ac02070603"),
     ];
-    // Versions 1 and 2 cannot encode these messages.
-    assert_eq!([1, 2, 3].map(|version| hex(version, &messages)), ["".into(), "".into(), golden.concat()]);
-    assert_eq!(decode(3, SENDER, &encoded(3, &messages)), Ok(messages.to_vec()));
+    assert_eq!(hex(&messages), golden.concat());
+    assert_eq!(decode(SENDER, &encoded(&messages)), Ok(messages.to_vec()));
     // The sender's debt (`owed`) is the last known field. Bytes that a later release appends after it are ignored.
     let owing = Message::Totals(CallerUpdate { owed: 9, ..totals(CallerOp::Recall) });
-    let mut more = encoded(3, [&owing]);
+    let mut more = encoded([&owing]);
     assert_eq!(more.pop(), Some(9));
     more.extend([9, 7]);
     more[1] += 1;
-    assert_eq!(decode(3, SENDER, &more), Ok(vec![owing]));
+    assert_eq!(decode(SENDER, &more), Ok(vec![owing]));
 }
 
 #[test]
@@ -61,29 +61,29 @@ fn golden_seats_and_heirs() {
         format!("21168e{five}ac02070302"),
         format!("21159e{five}ac020703"),
     ];
-    assert_eq!([1, 2, 3].map(|version| hex(version, &messages)), ["".into(), "".into(), golden.concat()]);
-    assert_eq!(decode(3, SENDER, &encoded(3, &messages)), Ok(messages.clone()));
+    assert_eq!(hex(&messages), golden.concat());
+    assert_eq!(decode(SENDER, &encoded(&messages)), Ok(messages.clone()));
     // A seat message passes a leaving replica's share to its successor. One whose number is too high for this release
     // is skipped.
-    let mut later = encoded(3, &messages[..1]);
+    let mut later = encoded(&messages[..1]);
     later[2] = Seat::MOST;
-    assert_eq!(decode(3, SENDER, &later), Ok(Vec::new()));
+    assert_eq!(decode(SENDER, &later), Ok(Vec::new()));
 }
 
 #[test]
 fn first_caller_update_omits_no_fields() {
-    let mut bytes = encoded(3, [&Message::Totals(totals(CallerOp::Recall))]);
+    let mut bytes = encoded([&Message::Totals(totals(CallerOp::Recall))]);
     bytes[2] |= SAME_LIMIT;
-    assert_eq!(decode(3, SENDER, &bytes), Err(WireError::LeftOut(bytes[2])));
+    assert_eq!(decode(SENDER, &bytes), Err(WireError::LeftOut(bytes[2])));
     // An operation code from a later release is skipped.
     bytes[2] = 0xf0;
-    assert_eq!(decode(3, SENDER, &bytes), Ok(Vec::new()));
+    assert_eq!(decode(SENDER, &bytes), Ok(Vec::new()));
 }
 
 #[test]
 fn golden_shares_and_the_class_of_a_request() {
     let class = ClassId::of("prod");
-    let share = ClassShare { class, used: 300, asked: 305, can: 7, is_short: true, taken: 0 };
+    let share = ClassShare { class, used: 300, asked: 305, can: 7, is_short: true, has_queue: false, taken: 0 };
     let all = Shares { key: key(), window: row().window, version: 4, classes: vec![share], share: None };
     let taken = ClassShare { class: ClassId::from_bits(1), is_short: false, taken: -3, ..share };
     let one = Shares { classes: vec![share, taken], share: Some(9), ..all.clone() };
@@ -101,46 +101,77 @@ fn golden_shares_and_the_class_of_a_request() {
         [Message::Row(row()), Message::Shares(all), Message::Shares(one), Message::RequestFor(class, request)];
     let id = format!("{:08x}", class.bits());
     let golden = [
-        hex(3, &messages[..1]),
+        hex(&messages[..1]),
         format!("250b0e0401{id}d9040507"),
         format!("25161e040902{id}d904050700{}", "00000001d804050705"),
-        hex(3, [&Message::Request(request)]),
+        hex([&Message::Request(request)]),
         format!("2404{id}"),
     ];
-    assert_eq!(hex(3, &messages), golden.concat());
-    assert_eq!(decode(3, SENDER, &encoded(3, &messages)), Ok(messages.to_vec()));
+    assert_eq!(hex(&messages), golden.concat());
+    assert_eq!(decode(SENDER, &encoded(&messages)), Ok(messages.to_vec()));
     assert_eq!(
-        decode(3, SENDER, &encoded(3, [&first])),
+        decode(SENDER, &encoded([&first])),
         Ok(vec![first.clone()]),
         "without a previous row, no field is omitted"
     );
-    // In older versions the request is sent without its class.
-    let older = [messages[0].clone(), Message::Request(request)];
-    assert_eq!(decode(2, SENDER, &encoded(2, &messages)), Ok(older.to_vec()));
     // A message with a flag from a later release is skipped.
-    let mut later = encoded(3, [&first]);
+    let mut later = encoded([&first]);
     later[2] |= 0x20;
-    assert_eq!(decode(3, SENDER, &later), Ok(Vec::new()));
+    assert_eq!(decode(SENDER, &later), Ok(Vec::new()));
 }
 
 #[test]
 fn golden_pause() {
     let messages = [Message::Pause(key().limit, Timestamp::from_unix_ms(300))];
-    assert_eq!(hex(3, &messages), "260aefcdab8967452301ac02");
-    assert_eq!(decode(3, SENDER, &encoded(3, &messages)), Ok(messages.to_vec()));
-    assert!(encoded(2, &messages).is_empty(), "older releases get pauses through chitchat");
+    assert_eq!(hex(&messages), "260aefcdab8967452301ac02");
+    assert_eq!(decode(SENDER, &encoded(&messages)), Ok(messages.to_vec()));
 }
 
 #[test]
-fn golden_savings() {
-    let messages = [Message::from_savings(&[1, 2, 3, 4, 9, 5])];
-    assert_eq!(hex(3, &messages), "2d06010203040905");
-    assert_eq!(decode(3, SENDER, &encoded(3, &messages)), Ok(messages.to_vec()));
+fn golden_usage_reports() {
+    let usage = Usage { used: 300, left: 7, in_flight: 9 };
+    for (number, kind) in Kind::ALL.into_iter().enumerate() {
+        let report = [Message::Totals(CallerUpdate::report(key(), row().window, CallerId::from_bits(5), kind, usage))];
+        let head = "212f90efcdab896745230100a08d06e0d40380c88af0aa3300000000000000000000000000000005";
+        // The kind is added to 2^34.
+        let golden = format!("{head}ac02078{number}8080804009");
+        assert_eq!(hex(&report), golden);
+        assert_eq!(decode(SENDER, &from_hex(&golden)), Ok(report.to_vec()));
+    }
 }
 
 #[test]
-fn golden_debt() {
-    let messages = [Message::from_debt(&[1, 2, 0, 4, 1, 5])];
-    assert_eq!(hex(3, &messages), "2e06010200040105");
-    assert_eq!(decode(3, SENDER, &encoded(3, &messages)), Ok(messages.to_vec()));
+fn golden_queue_of_a_class() {
+    let class = ClassId::from_bits(1);
+    let share = ClassShare { class, used: 300, asked: 305, can: 7, is_short: false, has_queue: true, taken: 0 };
+    let shares = Shares { key: key(), window: row().window, version: 4, classes: vec![share], share: None };
+    let messages = [Message::Row(row()), Message::Shares(shares)];
+    // The demand beyond the usage is 2^48 + 5.
+    let golden = hex(&messages[..1]) + "25110e040100000001d8048580808080804007";
+    assert_eq!(hex(&messages), golden);
+    assert_eq!(decode(SENDER, &from_hex(&golden)), Ok(messages.to_vec()));
+}
+
+#[test]
+fn golden_tags_of_the_protocols() {
+    let savings = Savings::decode(&[1, 2, 3, 4, 9, 5]).unwrap();
+    let debt = DebtMessage::decode(&[1, 2, 0, 4, 1, 5]).unwrap();
+    for (message, golden) in [
+        (Message::LongWindows(vec![5, 1]), "27020501"),
+        (Message::Slots(vec![7]), "2a0107"),
+        (Message::Silence(SilenceMessage::Waiting(Timestamp::from_unix_ms(9))), "2b020209"),
+        (Message::Recount(RecountMessage::Receipt), "2c0105"),
+        (Message::Savings(savings), "2d06010203040905"),
+        (Message::Debt(debt), "2e06010200040105"),
+    ] {
+        assert_eq!(hex([&message]), golden);
+        assert_eq!(decode(SENDER, &from_hex(golden)), Ok(vec![message]));
+    }
+}
+
+#[test]
+fn unknown_kind_of_a_known_addition_is_skipped() {
+    let unknown_recount = "2c0163";
+    let digest = "20080000000000000007";
+    assert_eq!(decode(SENDER, &from_hex(&[unknown_recount, digest].concat())), Ok(vec![Message::Digest(7)]));
 }

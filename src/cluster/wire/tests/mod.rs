@@ -24,6 +24,7 @@ fn row() -> Row {
         reserved: 41_000,
         refunded: 2_000,
         given: vec![],
+        is_settled: false,
         spendable: -5,
         demand: 900,
         typical: 450,
@@ -33,47 +34,62 @@ fn row() -> Row {
 /// The sender of the test frames.
 const SENDER: ReplicaId = ReplicaId::from_bits(7);
 
-const ALL: [u8; 3] = [1, 2, 3];
-
-fn encoded<'a>(version: u8, messages: impl IntoIterator<Item = &'a Message>) -> Vec<u8> {
+fn encoded<'a>(messages: impl IntoIterator<Item = &'a Message>) -> Vec<u8> {
     let mut bytes = Vec::new();
-    encode(version, SENDER, messages, &mut bytes);
+    encode(SENDER, messages, &mut bytes);
     bytes
 }
 
-fn hex<'a>(version: u8, messages: impl IntoIterator<Item = &'a Message>) -> String {
-    encoded(version, messages).iter().map(|byte| format!("{byte:02x}")).collect()
+fn hex<'a>(messages: impl IntoIterator<Item = &'a Message>) -> String {
+    encoded(messages).iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+pub(in crate::cluster) fn from_hex(text: &str) -> Vec<u8> {
+    (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap()).collect()
 }
 
 #[test]
-fn golden_row() {
+fn golden_long_row_is_decoded() {
     let mut row = row();
     row.given = vec![(ReplicaId::from_bits(9), 128)];
-    assert_eq!(
-        hex(1, [&Message::Row(row)]),
-        concat!(
-            "01",
-            "00000000000000000000000000000007", // row of replica 7
-            "efcdab8967452301",
-            "00",
-            "a08d06",
-            "e0d403",       // limit, tokens, 100,000 a 60,000 ms
-            "80c88af0aa33", // window
-            "ac02",
-            "a8c002",
-            "d00f", // version, reserved, refunded
-            "01",
-            "00000000000000000000000000000009",
-            "8001", // one transfer
-            "09",
-            "8407",
-            "c203", // spendable, demand, typical
-        )
-    );
+    let bytes = from_hex(concat!(
+        "01",
+        "00000000000000000000000000000007", // row of replica 7
+        "efcdab8967452301",
+        "00",
+        "a08d06",
+        "e0d403",       // limit, tokens, 100,000 a 60,000 ms
+        "80c88af0aa33", // window
+        "ac02",
+        "a8c002",
+        "d00f", // version, reserved, refunded
+        "01",
+        "00000000000000000000000000000009",
+        "8001", // one transfer
+        "09",
+        "8407",
+        "c203", // spendable, demand, typical
+    ));
+    // Long rows omit nothing, however many follow each other.
+    assert_eq!(decode(SENDER, &bytes.repeat(2)), Ok(vec![Message::Row(row); 2]));
 }
 
 #[test]
-fn golden_rows_of_version_2() {
+fn golden_settled_row() {
+    let settled = [Message::Row(Row { is_settled: true, given: vec![(ReplicaId::from_bits(9), 128)], ..row() })];
+    let golden = concat!(
+        "11efcdab896745230100a08d06e0d40380c88af0aa33ac02a8c002d00f",
+        "02",
+        "000000000000000000000000000000098001",
+        "0000000000000000000000000000000700", // a transfer of 0 to itself
+        "098407c203",
+    );
+    assert_eq!(hex(&settled), golden);
+    assert_eq!(decode(SENDER, &from_hex(golden)), Ok(settled.to_vec()));
+}
+
+#[test]
+fn golden_rows() {
     let first = row();
     let relayed = Row { replica: ReplicaId::from_bits(8), ..row() };
     let sibling = Row { key: Key { limit: LimitId::from_bits(1), ..key() }, ..row() };
@@ -83,9 +99,8 @@ fn golden_rows_of_version_2() {
     transfer.given = vec![(ReplicaId::from_bits(9), 128)];
     let counts = concat!("ac02", "a8c002", "d00f", "00", "09", "8407", "c203");
     let rows = [first, relayed, sibling, requests, later, transfer].map(Message::Row);
-    assert_eq!(hex(2, &rows), hex(3, &rows));
     assert_eq!(
-        hex(2, &rows),
+        hex(&rows),
         [
             concat!("11", "efcdab8967452301", "00a08d06e0d403", "80c88af0aa33"), // Omits only the replica.
             counts,
@@ -136,9 +151,7 @@ fn golden_request() {
     };
     let golden =
         concat!("02", "efcdab8967452301", "00", "a08d06", "e0d403", "80c88af0aa33", "03", "f403", "e807", "01", "0c");
-    for version in ALL {
-        assert_eq!(hex(version, [&Message::Request(request)]), golden);
-    }
+    assert_eq!(hex([&Message::Request(request)]), golden);
 }
 
 #[test]
@@ -158,10 +171,8 @@ fn golden_roster() {
         members: vec![member(1, "10.0.0.7:7946", None), member(2, "[::1]:1", Some(Timestamp::from_unix_ms(300)))],
     };
     let roster = Message::Roster(Arc::new(roster));
-    assert_eq!(hex(1, [&roster]), hex(2, [&roster]));
-    assert_eq!(hex(1, [&roster]), hex(3, [&roster]));
     assert_eq!(
-        hex(1, [&roster]),
+        hex([&roster]),
         concat!(
             "03",
             "00000000000000000000000000000001",
@@ -191,49 +202,32 @@ fn golden_roster() {
 }
 
 #[test]
-fn row_sizes_by_version() {
+fn row_sizes() {
     let rows = [row(), Row { key: Key { limit: LimitId::from_bits(1), ..key() }, ..row() }].map(Message::Row);
-    let lengths = ALL.map(|version| [1, 2].map(|count| encoded(version, &rows[..count]).len()));
-    let [[one, two], [short, both], newest] = lengths;
-    assert_eq!([one, two - one, short, both - short], [51, 51, 35, 22]);
-    assert_eq!(newest, [short, both], "version 3 adds no overhead to rows");
+    let [one, both] = [1, 2].map(|count| encoded(&rows[..count]).len());
+    assert_eq!([one, both - one], [35, 22]);
 }
 
 #[test]
 fn row_with_many_transfers_is_split() {
-    let mut long = row();
-    long.given = (0..50).map(|id| (ReplicaId::from_bits(id), 1)).collect();
-    for version in ALL {
-        let bytes = encoded(version, [&Message::Row(long.clone())]);
-        let parts = decode(version, SENDER, &bytes).unwrap();
-        let given: Vec<_> = parts
-            .iter()
-            .flat_map(|message| match message {
-                Message::Row(row) => row.given.clone(),
-                _ => panic!("expected a row"),
-            })
-            .collect();
-        assert_eq!(given, long.given);
-        assert_eq!(parts.len(), 3);
-    }
+    let given = (0..48).map(|id| (ReplicaId::from_bits(id), 1)).collect();
+    let long = Row { given, is_settled: true, ..row() };
+
+    let messages = decode(SENDER, &encoded([&Message::Row(long.clone())])).unwrap();
+    let parts = Vec::from_iter(messages.into_iter().map(|message| match message {
+        Message::Row(row) => row,
+        _ => panic!("expected a row"),
+    }));
+    assert_eq!(Vec::from_iter(parts.iter().flat_map(|part| part.given.clone())), long.given);
+    assert_eq!(Vec::from_iter(parts.iter().map(|part| part.is_settled)), [false, false, true]);
 }
 
 #[test]
 fn invalid_quota_is_an_error() {
-    // The amount, 100,000, takes the three bytes after the replica, limit and kind. Replace it with zero, which is
-    // invalid.
-    for (version, amount) in [(1, 26), (2, 10)] {
-        let mut bytes = encoded(version, [&Message::Row(row())]);
-        bytes.splice(amount..amount + 3, [0]);
-        assert_eq!(decode(version, SENDER, &bytes), Err(WireError::Quota(QuotaError::ZeroAmount)));
-    }
-}
-
-#[test]
-fn row_of_one_version_is_invalid_in_the_other() {
-    let row = [&Message::Row(row())];
-    assert_eq!(decode(2, SENDER, &encoded(1, row)), Err(WireError::Tag(0x01)));
-    assert_eq!(decode(1, SENDER, &encoded(2, row)), Err(WireError::Tag(0x11)));
+    // The amount, 100,000, takes the three bytes after the tag, limit and kind. Replace it with zero, which is invalid.
+    let mut bytes = encoded([&Message::Row(row())]);
+    bytes.splice(10..13, [0]);
+    assert_eq!(decode(SENDER, &bytes), Err(WireError::Quota(QuotaError::ZeroAmount)));
 }
 
 /// Extension messages that a later release might send and this one does not know: tag, length, bytes.
@@ -246,68 +240,65 @@ fn later(kind: usize) -> Vec<u8> {
 }
 
 #[test]
-fn unknown_additions_are_skipped_from_version_3() {
+fn unknown_additions_are_skipped() {
     let messages = [row(), Row { key: Key { limit: LimitId::from_bits(1), ..key() }, ..row() }].map(Message::Row);
-    let first = encoded(3, &messages[..1]).len();
-    for (kind, begins) in LATER.iter().enumerate() {
-        let mut bytes = encoded(3, &messages);
+    let first = encoded(&messages[..1]).len();
+    for kind in 0..LATER.len() {
+        let mut bytes = encoded(&messages);
         // Insert it before, between and after the rows. The second row still takes its omitted fields from the first.
         bytes.extend(later(kind));
         bytes.splice(first..first, later(kind));
         bytes.splice(0..0, later(kind));
-        assert_eq!(decode(3, SENDER, &bytes), Ok(messages.to_vec()));
-        for version in [1, 2] {
-            assert_eq!(decode(version, SENDER, &later(kind)), Err(WireError::Tag(begins[0])));
-        }
+        assert_eq!(decode(SENDER, &bytes), Ok(messages.to_vec()));
     }
 }
 
 #[test]
 fn golden_digest() {
     let digest = [&Message::Digest(0x0123_4567_89ab_cdef)];
-    assert_eq!([1, 2, 3].map(|version| hex(version, digest)), ["", "", "20080123456789abcdef"]);
+    assert_eq!(hex(digest), "20080123456789abcdef");
     // A later release may append more fields.
-    let mut bytes = encoded(3, digest);
+    let mut bytes = encoded(digest);
     bytes[1] += 2;
     bytes.extend([7, 7]);
-    assert_eq!(decode(3, SENDER, &bytes), Ok(vec![digest[0].clone()]));
-    assert_eq!(decode(3, SENDER, &[32, 3, 1, 2, 3]), Err(WireError::Truncated));
+    assert_eq!(decode(SENDER, &bytes), Ok(vec![digest[0].clone()]));
+    assert_eq!(decode(SENDER, &[32, 3, 1, 2, 3]), Err(WireError::Truncated));
 }
 
 #[test]
 fn truncated_unknown_addition_is_an_error() {
-    assert_eq!(decode(3, SENDER, &[40]), Err(WireError::Truncated));
-    assert_eq!(decode(3, SENDER, &[40, 3, 1, 2]), Err(WireError::Count(3)));
+    assert_eq!(decode(SENDER, &[40]), Err(WireError::Truncated));
+    assert_eq!(decode(SENDER, &[40, 3, 1, 2]), Err(WireError::Count(3)));
 }
 
 #[test]
 fn first_row_may_omit_only_its_sender() {
     for left_out in [SAME_LIMIT, SAME_QUOTA, SAME_WINDOW, LEFT_OUT] {
-        let mut bytes = encoded(2, [&Message::Row(row())]);
+        let mut bytes = encoded([&Message::Row(row())]);
         bytes[0] |= left_out;
-        assert_eq!(decode(2, SENDER, &bytes), Err(WireError::LeftOut(bytes[0])));
+        assert_eq!(decode(SENDER, &bytes), Err(WireError::LeftOut(bytes[0])));
     }
 }
 
 #[test]
 fn redundant_fields_are_rejected() {
-    let bytes = encoded(2, [&Message::Row(row())]);
+    let bytes = encoded([&Message::Row(row())]);
     // A row with an explicit replica id is valid if another replica relays it, but not if that replica sends it itself.
-    let mut whole = vec![TAG_SHORT_ROW];
+    let mut whole = vec![TAG_ROW];
     put_replica(SENDER, &mut whole);
     whole.extend_from_slice(&bytes[1..]);
-    assert!(decode(2, ReplicaId::from_bits(8), &whole).is_ok());
-    assert_eq!(decode(2, SENDER, &whole), Err(WireError::LeftOut(TAG_SHORT_ROW)));
+    assert!(decode(ReplicaId::from_bits(8), &whole).is_ok());
+    assert_eq!(decode(SENDER, &whole), Err(WireError::LeftOut(TAG_ROW)));
     // The same row twice, where the second copy fails to omit the repeated fields.
     let twice = [bytes.clone(), bytes].concat();
-    assert_eq!(decode(2, SENDER, &twice), Err(WireError::LeftOut(TAG_SHORT_ROW | OF_SENDER)));
+    assert_eq!(decode(SENDER, &twice), Err(WireError::LeftOut(TAG_ROW | OF_SENDER)));
 }
 
 #[test]
 fn omitted_replica_is_the_frame_sender() {
-    let bytes = encoded(2, [&Message::Row(row())]);
+    let bytes = encoded([&Message::Row(row())]);
     let thief = ReplicaId::from_bits(8);
-    let [Message::Row(read)] = &decode(2, thief, &bytes).unwrap()[..] else { panic!("expected one row") };
+    let [Message::Row(read)] = &decode(thief, &bytes).unwrap()[..] else { panic!("expected one row") };
     assert_eq!(*read, Row { replica: thief, ..row() });
 }
 
@@ -317,7 +308,7 @@ fn forged_count_is_rejected_before_allocating() {
     bytes.extend_from_slice(&[0; 16]);
     bytes.extend_from_slice(&[0, 0, 0]);
     put_number(4_000, &mut bytes);
-    assert_eq!(decode(WIRE_VERSION, SENDER, &bytes), Err(WireError::Count(4_000)));
+    assert_eq!(decode(SENDER, &bytes), Err(WireError::Count(4_000)));
 }
 
 #[test]
@@ -330,12 +321,6 @@ fn numbers_have_one_encoding() {
     let mut most = Vec::new();
     put_number(u64::MAX, &mut most);
     assert_eq!(read(&most), Ok(u64::MAX));
-}
-
-#[test]
-fn unsupported_versions_are_rejected() {
-    assert_eq!(decode(0, SENDER, &[]), Err(WireError::Version(0)));
-    assert_eq!(decode(WIRE_VERSION + 1, SENDER, &[]), Err(WireError::Version(WIRE_VERSION + 1)));
 }
 
 prop_compose! {
@@ -369,13 +354,16 @@ prop_compose! {
         replica in prop_oneof![Just(SENDER.bits()), Just(8), any::<u128>()],
         numbers: [u64; 6],
         spendable: i64,
+        is_settled: bool,
         given in proptest::collection::vec((any::<u128>(), any::<u64>()), 0..=Row::MAX_GIVEN),
     ) -> Message {
         let [window, version, reserved, refunded, demand, typical] = numbers;
+        // The mark of a settled row takes the place of one transfer.
+        let is_settled = is_settled && given.len() < Row::MAX_GIVEN;
         let given = given.into_iter().map(|(id, amount)| (ReplicaId::from_bits(id), amount)).collect();
         let window = WindowId::starting(Timestamp::from_unix_ms(window));
         let replica = ReplicaId::from_bits(replica);
-        Message::Row(Row { replica, key, window, version, reserved, refunded, given, spendable, demand, typical })
+        Message::Row(Row { replica, key, window, version, reserved, refunded, given, is_settled, spendable, demand, typical })
     }
 }
 
@@ -439,11 +427,7 @@ fn any_messages() -> impl Strategy<Value = Vec<Message>> {
 proptest! {
     #[test]
     fn messages_round_trip(messages in any_messages()) {
-        for version in ALL {
-            let bytes = encoded(version, &messages);
-            prop_assert_eq!(decode(version, SENDER, &bytes), Ok(messages.clone()));
-        }
-        prop_assert!(encoded(2, &messages).len() <= encoded(1, &messages).len());
+        prop_assert_eq!(decode(SENDER, &encoded(&messages)), Ok(messages));
     }
 
     #[test]
@@ -455,30 +439,26 @@ proptest! {
     ) {
         prop_assume!(!messages.is_empty());
         let reader = if reader { SENDER } else { ReplicaId::from_bits(8) };
-        for version in ALL {
-            let mut bytes = encoded(version, &messages);
-            let at = at.index(bytes.len());
-            bytes[at] = byte;
-            if let Ok(messages) = decode(version, reader, &bytes) {
-                let mut again = Vec::new();
-                encode(version, reader, &messages, &mut again);
-                // From version 3 on a reader skips what it does not know.
-                if version < ADDITIONS || again.len() == bytes.len() {
-                    prop_assert_eq!(again, bytes);
-                } else {
-                    prop_assert_eq!(decode(version, reader, &again), Ok(messages));
-                }
+        let mut bytes = encoded(&messages);
+        let at = at.index(bytes.len());
+        bytes[at] = byte;
+        if let Ok(messages) = decode(reader, &bytes) {
+            let mut again = Vec::new();
+            encode(reader, &messages, &mut again);
+            // A reader skips what it does not know.
+            if again.len() == bytes.len() {
+                prop_assert_eq!(again, bytes);
+            } else {
+                prop_assert_eq!(decode(reader, &again), Ok(messages));
             }
         }
     }
 
     #[test]
-    fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..1_200), tag in 0u8..39) {
+    fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..1_200), tag in 0..=TAG_DEBT) {
         let mut tagged = vec![tag];
         tagged.extend_from_slice(&bytes);
-        for version in ALL {
-            let _ = decode(version, SENDER, &bytes);
-            let _ = decode(version, SENDER, &tagged);
-        }
+        let _ = decode(SENDER, &bytes);
+        let _ = decode(SENDER, &tagged);
     }
 }

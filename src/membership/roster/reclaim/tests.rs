@@ -111,7 +111,7 @@ impl World {
         }
         worst.deployment = worst.deployment.max(percent(&shares));
         if is_counted.contains(&false) {
-            let snapshots: Vec<_> = self.rosters.iter_mut().map(|it| it.snapshot(start, true, now)).collect();
+            let snapshots: Vec<_> = self.rosters.iter_mut().map(|it| it.snapshot(start, now)).collect();
             for caller in (0..CALLERS).map(|number| CallerId::from_bits(mix(number).into())) {
                 let shares: Vec<u64> =
                     snapshots.iter().map(|it| it.share(Shared { caller, start, amount: LIMIT })).collect();

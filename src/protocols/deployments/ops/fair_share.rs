@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use crate::membership::Fleet;
-use crate::message::{ClassShare, Message, ReplicaId, Shares, Target, compat};
+use crate::message::{ClassShare, Message, ReplicaId, Shares, Target};
 use crate::protocols::deployments::Deployments;
 use crate::protocols::deployments::limits::KeyState;
 use crate::protocols::deployments::peers::index::ReplicaIndex;
@@ -322,12 +322,12 @@ impl Deployments {
         let mut report = PeerReport { version: shares.version, at: now, ..PeerReport::default() };
         report.set_amounts(own_amount, shares.key.quota.amount());
         for (class, share) in known {
-            let (asked, has_queue) = compat::decode_demand(share.asked);
             // Clamp the peer's values to the largest possible quota, so that sums over all peers cannot overflow.
             let used = share.used.min(Quota::MAX_AMOUNT);
-            let asked = asked.min(Quota::MAX_AMOUNT);
+            let asked = share.asked.min(Quota::MAX_AMOUNT);
             let can = share.can.min(Quota::MAX_AMOUNT);
-            report.uses.insert(class, ClassUsage { used, asked, can, is_short: share.is_short, has_queue });
+            let ClassShare { is_short, has_queue, .. } = share;
+            report.uses.insert(class, ClassUsage { used, asked, can, is_short, has_queue });
             // Only a report that is addressed to this replica has the totals of transfers.
             if shares.share.is_some() {
                 let max = Quota::MAX_AMOUNT as i64;
@@ -375,8 +375,7 @@ impl Deployments {
             let class = ClassNo(index as u8);
             let taken = handed.as_ref().and_then(|handed| handed.taken.get(&class)).copied().unwrap_or(0);
             let ClassUsage { used, asked, can, is_short, has_queue } = *own;
-            let asked = compat::encode_demand(asked, has_queue);
-            Some(ClassShare { class: classes.id_of(class)?, used, asked, can, is_short, taken })
+            Some(ClassShare { class: classes.id_of(class)?, used, asked, can, is_short, has_queue, taken })
         });
 
         let shares = Shares {

@@ -135,9 +135,9 @@ impl Deployments {
         awaited.any(|peer| may_lack_usage(peer) && self.takes_over(peer).is_none())
     }
 
-    /// Returns whether a peer's release and settings allow takeovers, if that is known.
+    /// Returns whether a peer's settings allow takeovers, if that is known.
     fn takes_over(&self, peer: ReplicaId) -> Option<bool> {
-        // Peers with `keep`, and those of 0.4.0, never send a summary.
+        // Peers with `keep` never send a summary.
         let ticks = self.recount.ticks_without_summary.get(&peer);
         let is_overdue = ticks.is_some_and(|ticks| *ticks > SUMMARY_OVERDUE_TICKS);
         let announced = self.recount.peers.get(&peer).map(|summary| summary.takes_over);
@@ -249,7 +249,8 @@ impl Deployments {
         self.confirm_stored_usage(fleet);
     }
 
-    /// Notes in the state file that it has all usage, once the long windows of an earlier release have been marked in it.
+    /// Notes in the state file that it has all usage, once the long windows of a previous process that stored none
+    /// have been marked in it.
     pub(super) fn confirm_stored_usage(&mut self, fleet: &mut Fleet) {
         if self.checkpoint.as_ref().is_none_or(|checkpoint| checkpoint.has_all_usage()) {
             return;

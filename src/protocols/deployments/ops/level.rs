@@ -33,7 +33,8 @@ impl Deployments {
         let previous = account.peers.get(&actor);
         // A peer carries nothing into a slice that it opens early or late, so its first row lacks its savings.
         let is_outside = now < slice.start() || (slice.end() <= now && !fleet.roster.is_too_early(slice));
-        let lacks_savings = is_outside && row.version <= 1 && row.reserved == 0 && row.given.is_empty();
+        let is_untouched = row.reserved == 0 && row.given.is_empty() && !row.is_settled;
+        let lacks_savings = is_outside && row.version <= 1 && is_untouched;
         // The balance of an ended slice falls when the peer transfers it, or carries it into the next slice. The second
         // loses no tokens, and the peer sends no row of the next slice if its part of the bucket is then full.
         let is_known = |(to, total): &(ReplicaId, u64)| {

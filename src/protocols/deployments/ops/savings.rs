@@ -73,7 +73,7 @@ impl Deployments {
     }
 
     /// Passes the savings of ended slices to the newest peer that has joined, which is the most likely to stay. The
-    /// current slice is handed off like a window, which earlier releases accept too.
+    /// current slice is handed off like a window.
     pub(crate) fn pass_on_savings(&mut self, fleet: &mut Fleet, now: Timestamp) {
         let mut buckets = self.open_buckets(fleet, now);
         let reachable = fleet.roster.everybody().map(|(id, ..)| id).filter(|id| fleet.is_reachable(*id, now));
@@ -93,10 +93,8 @@ impl Deployments {
             }
         }
 
-        // The heir should have joined and run a release with the newer protocols. Ids sort by start time, so the
-        // largest one is the newest.
-        let is_ready = |id| fleet.roster.peer_has_joined(id) && fleet.support.of(id) == Some(true);
-        if let Some(heir) = staying.into_iter().max_by_key(|id| (is_ready(*id), *id)) {
+        // Ids sort by start time, so the largest one is the newest.
+        if let Some(heir) = staying.into_iter().max_by_key(|id| (fleet.roster.peer_has_joined(*id), *id)) {
             for key in buckets {
                 let state = &mut self.limits.keys[key];
                 let current = state.window_at(now).number();
@@ -106,11 +104,9 @@ impl Deployments {
             }
         }
 
-        // An unreachable peer's version is not worth waiting for.
-        let knows_version = |id| fleet.support.of(id).is_some() || !fleet.is_reachable(id, now);
-        let Some(messages) = self.savings.next_messages(knows_version) else { return };
+        let Some(messages) = self.savings.next_messages() else { return };
         for savings in messages {
-            fleet.send(Target::Replica(savings.heir), Message::from_savings(&savings.encode()));
+            fleet.send(Target::Replica(savings.heir), Message::Savings(savings));
         }
 
         // A departure is otherwise announced only to members, so leaving peers would choose this replica as their heir.
@@ -120,8 +116,10 @@ impl Deployments {
     }
 
     /// Adds what is new in a leaving peer's savings.
-    pub(crate) fn handle_savings(&mut self, fleet: &mut Fleet, from: ReplicaId, bytes: &[u8], now: Timestamp) {
-        let Some(savings) = Savings::decode(bytes).filter(|savings| savings.heir == fleet.roster.me()) else { return };
+    pub(crate) fn handle_savings(&mut self, fleet: &mut Fleet, from: ReplicaId, savings: Savings, now: Timestamp) {
+        if savings.heir != fleet.roster.me() {
+            return;
+        }
         let Some(limit) = self.limits.number_of(savings.limit) else { return };
         let is_named = |key: &KeyNo| Shape::of(&self.limits.keys[*key].key).version() == savings.shape;
         let Some(key) = self.limits.in_force(limit, now).find(is_named) else { return };

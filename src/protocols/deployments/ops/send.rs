@@ -154,11 +154,7 @@ impl Deployments {
         }
 
         let total = account.given_to(actor);
-        let mut given = if total > 0 { vec![(id, total)] } else { Vec::new() };
-        // A row has no field for this flag, so it is encoded as a transfer of 0 from this replica to itself.
-        if account.is_settled {
-            given.push(Row::settled_marker(me));
-        }
+        let given = if total > 0 { vec![(id, total)] } else { Vec::new() };
         let row = own_row(me, state, &state.open[&window.number()], given);
 
         // Send the per-class report first. The peer must know which class the transferred quota is guaranteed to before
@@ -198,11 +194,7 @@ impl Deployments {
         let state = &self.limits.keys[key];
         let Some(account) = state.open.get(&window.number()) else { return Vec::new() };
 
-        let mut given: Vec<_> = account.given_by(actor).map(|(to, total)| (self.actors.id_of(to), total)).collect();
-        // A row has no field for this flag, so it is encoded as a transfer of 0 from this replica to itself.
-        if actor == ReplicaIndex::ME && account.is_settled {
-            given.push(Row::settled_marker(fleet.roster.me()));
-        }
+        let given: Vec<_> = account.given_by(actor).map(|(to, total)| (self.actors.id_of(to), total)).collect();
 
         let row = if actor == ReplicaIndex::ME {
             own_row(fleet.roster.me(), state, account, Vec::new())
@@ -221,6 +213,7 @@ impl Deployments {
                 reserved: peer.reserved,
                 refunded: peer.refunded,
                 given: Vec::new(),
+                is_settled: false,
                 spendable: peer.spendable,
                 demand: peer.demand.into(),
                 typical: peer.typical.into(),
@@ -243,6 +236,7 @@ fn own_row(me: ReplicaId, state: &KeyState, account: &Account, given: Vec<(Repli
         reserved: account.published.reserved,
         refunded: account.published.refunded,
         given,
+        is_settled: account.is_settled,
         spendable: account.published.owned,
         demand: state.demand,
         typical: state.typical,

@@ -152,7 +152,7 @@ impl Deployments {
         };
         let silent = peer(&|id| !fleet.is_reachable(id, now)).or_else(|| Some(roster.unresolved().next()?.to_string()));
 
-        // A reachable peer that is not in `recount.peers` has sent no summary, as earlier releases do not. The history
+        // A reachable peer that is not in `recount.peers` has sent no summary, as those with `keep` do not. The history
         // has all usage only of the windows from `coverage.since` on, but a takeover also counts stored totals.
         if !fleet.attached && kind == Kind::Missing {
             Reason::UnknownUsage
@@ -162,7 +162,7 @@ impl Deployments {
                 _ => Reason::Keep,
             }
         } else if let Some(pod) = peer(&|id| fleet.is_reachable(id, now) && !self.recount.peers.contains_key(&id)) {
-            Reason::EarlierRelease(pod)
+            Reason::NoSummary(pod)
         } else if window.start() < self.recount.history.coverage.since && !roster.allows_takeover() {
             Reason::UnknownUsage
         } else if let Some(pod) = silent {

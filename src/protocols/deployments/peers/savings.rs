@@ -10,17 +10,12 @@ use crate::quota::{Shape, Timestamp};
 /// The number of ticks in which savings are sent. Nothing relays them. At 20% packet loss, 99.97% arrive.
 const SENDS: u8 = 5;
 
-/// The most ticks to wait for a new peer's wire version, without which it gets no savings. That takes 1 to 2 s.
-const MAX_VERSION_WAIT: u8 = 30;
-
 #[derive(Debug, Default)]
 pub(crate) struct SavingsTotals {
     /// For each heir and bucket, the total that was passed on of each slice.
     sent: BTreeMap<(ReplicaId, Shape), BTreeMap<u64, u64>>,
     /// How often the totals have been sent since they last changed, or `None` before this replica leaves.
     sends: Option<u8>,
-    /// The ticks that did not count as sends, because a receiver's wire version was unknown.
-    version_wait: u8,
     /// The leaving peers that have got their loans back, by the end of the slice and its bucket.
     repaid: BTreeSet<(Timestamp, Shape, ReplicaId)>,
     /// The total that was received of each slice, by its expiry, its bucket and the sender.
@@ -47,18 +42,12 @@ impl SavingsTotals {
     }
 
     /// Returns the messages of this tick, or `None` once they have been repeated often enough.
-    pub(crate) fn next_messages(&mut self, knows_version: impl Fn(ReplicaId) -> bool) -> Option<Vec<Savings>> {
+    pub(crate) fn next_messages(&mut self) -> Option<Vec<Savings>> {
         let sends = self.sends.get_or_insert(0);
         if *sends >= SENDS {
             return None;
         }
-
-        // An heir gets no savings while its wire version is unknown, so such a tick does not count as a send.
-        if self.version_wait < MAX_VERSION_WAIT && !self.sent.keys().all(|(heir, _)| knows_version(*heir)) {
-            self.version_wait += 1;
-        } else {
-            *sends += 1;
-        }
+        *sends += 1;
 
         let messages = self.sent.iter().map(|(&(heir, shape), totals)| Savings {
             heir,

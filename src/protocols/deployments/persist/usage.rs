@@ -1,7 +1,7 @@
 //! The state file's records of the fleet's usage, which keep a takeover from refilling a window after all pods restart.
 //!
-//! Invariant: the header says that the file has all usage only while every process that writes it stores usage. An
-//! earlier release clears that word when it starts.
+//! Invariant: the header says that the file has all usage only while every process that writes it stores usage. Any
+//! other process clears that word when it starts.
 
 use super::format::Rights;
 use super::{Checkpoint, StoredTotal};

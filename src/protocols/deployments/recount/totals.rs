@@ -23,7 +23,7 @@ pub(crate) struct Total {
 }
 
 impl Total {
-    /// Stands for the usage of pods that kept no record of it, such as those of 0.6.0.
+    /// Stands for the usage of pods that kept no record of it, such as those with `lost_pods: keep`.
     pub(crate) const UNRECORDED: Self = Self { used: Quota::MAX_AMOUNT, newest: Timestamp::ZERO };
 
     pub(crate) fn new(used: u64, newest: Timestamp) -> Self {

@@ -21,7 +21,7 @@ use crate::protocols::deployments::peers::index::ReplicaIndex;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PeerRow {
     pub(crate) peer: ReplicaIndex,
-    /// Whether the peer has said that all these reservations are settled. Releases up to 0.6.0 never do.
+    /// Whether the peer has said that all these reservations are settled.
     pub(crate) is_settled: bool,
     pub(crate) version: u32,
     /// Cumulative amounts reserved and refunded, in units.
@@ -39,7 +39,7 @@ impl PeerRow {
     pub(crate) fn of(peer: ReplicaIndex, row: &Row) -> Self {
         Self {
             peer,
-            is_settled: row.is_settled(),
+            is_settled: row.is_settled,
             version: hint(row.version),
             reserved: row.reserved,
             refunded: row.refunded,

@@ -72,7 +72,7 @@ impl Peer {
     }
 
     pub(super) fn succession(&self) -> Succession {
-        self.status.and_then(|status| status.succession).unwrap_or_default()
+        self.status.map(|status| status.succession).unwrap_or_default()
     }
 
     /// Returns whether the peer has listed the same running members since this pod's view last changed.
@@ -112,7 +112,6 @@ impl Members {
     pub(super) fn new(me: PodId) -> Self {
         // The id 0 is reserved for `NO_WRITER`.
         let fresh_writer = fold(me).max(1);
-        let succession = Some(Succession::default());
         Self {
             me,
             peers: BTreeMap::new(),
@@ -121,7 +120,7 @@ impl Members {
             predecessors: BTreeSet::new(),
             survivors: BTreeSet::new(),
             agreed_version: 0,
-            own: Status { version: 1, digest: fold(me), writer: fresh_writer, succession, ..Status::default() },
+            own: Status { version: 1, digest: fold(me), writer: fresh_writer, ..Status::default() },
             view_version: 1,
             fresh_writer,
             is_writer_chosen: false,
@@ -430,7 +429,7 @@ impl Members {
                 let echo = peer.status.map_or(0, |status| status.version);
                 let would_inherit = peer.may_hand_over;
                 let has_your_share = self.predecessors.contains(id);
-                let succession = own.succession.map(|own| Succession { would_inherit, has_your_share, ..own });
+                let succession = Succession { would_inherit, has_your_share, ..own.succession };
                 due.push((*id, Status { echo, wants_reply, counts_you: peer.is_member(), succession, ..own }));
             }
         }
@@ -475,9 +474,7 @@ impl Members {
 
     fn equal_share(&self) -> Share {
         let members = self.peers.iter().filter(|(_, peer)| peer.is_member()).map(|(id, _)| *id).chain([self.me]);
-        // A release without `succession` divides a departed pod's share unasked. The epoch 0 forbids passing it on.
-        let can_pass_on = self.others().all(|peer| peer.status.is_some_and(|status| status.succession.is_some()));
-        Share::equal(self.me, members.collect(), if can_pass_on { self.own.digest } else { 0 })
+        Share::equal(self.me, members.collect(), self.own.digest)
     }
 
     /// Returns the id of a writer that has left, or else the fresh one. Reusing ids keeps the number of rows in an

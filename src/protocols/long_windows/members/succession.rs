@@ -112,10 +112,10 @@ impl Members {
     }
 
     pub(super) fn succession(&self) -> Succession {
-        self.own.succession.unwrap_or_default()
+        self.own.succession
     }
 
     pub(super) fn update_succession(&mut self, succession: Succession) {
-        self.update(Status { succession: Some(succession), ..self.own });
+        self.update(Status { succession, ..self.own });
     }
 }

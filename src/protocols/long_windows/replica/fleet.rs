@@ -138,7 +138,7 @@ impl LongWindowState {
 
     /// Stores a peer's status, and takes the steps that follow from it.
     pub(super) fn receive_status(&mut self, from: PodId, status: Status) {
-        self.note_passed_on(status.succession.unwrap_or_default().predecessor);
+        self.note_passed_on(status.succession.predecessor);
 
         let has_share = |members: &Members| members.peers.get(&from).is_some_and(Peer::is_active);
         let had_share = has_share(&self.members);

@@ -117,7 +117,7 @@ impl LongWindowState {
         }
     }
 
-    /// Returns a row's level as a record whose window ends at time zero, which earlier releases skip as expired.
+    /// Returns a row's level as a record whose window ends at time zero.
     fn level(&self, row: &Record) -> Option<Record> {
         // A pod that is not part of a fleet stores no share, and so needs no levels.
         if self.node.is_none() || self.table.journal.is_none() {

@@ -19,10 +19,9 @@ fn messages([a, b, c, d]: [u64; 4], key: AccountKey) -> Vec<Message> {
         Status { version: a, echo: b, digest: c, writer: d, is_active: true, counts_you: true, ..Status::default() };
     let loan = Some(Loan { number: b, oldest: c, amount: d });
     let succession =
-        Some(Succession { epoch: a, successor: b, predecessor: c, would_inherit: true, ..Succession::default() });
+        Succession { epoch: a, successor: b, predecessor: c, would_inherit: true, ..Succession::default() };
     let share = Some(Share::equal(1 << 64, [a.into(), 1 << 64].into(), b));
     vec![
-        Message::Status(status),
         Message::Updates { span, updates: vec![update(None), update(Some(vec![Row { writer: b, ..row }]))] },
         Message::Ack { span, is_backup: true, objections: vec![(key, row)] },
         Message::Ask { id: a, key, limit: b, want: c },

@@ -9,7 +9,7 @@ use super::{Accounts, Left};
 use crate::membership::roster::{Shared, Snapshot};
 use crate::message::ReplicaId;
 use crate::message::caller_update::CallerOp;
-use crate::message::compat::encode_report;
+use crate::message::caller_update::CallerUpdate;
 use crate::message::report::{Kind, Usage};
 use crate::protocols::short_windows::account::{Account, SentSummary};
 use crate::protocols::short_windows::table::AccountKey;
@@ -238,7 +238,7 @@ impl Accounts {
             None => {}
         }
 
-        self.outbox.push((to, encode_report(key, WindowId::starting(name.start), name.caller, kind, usage)));
+        self.outbox.push((to, CallerUpdate::report(key, WindowId::starting(name.start), name.caller, kind, usage)));
     }
 
     /// Reports this replica's usage to the primary if it has changed enough. With `may_query`, it also asks for a

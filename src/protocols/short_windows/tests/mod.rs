@@ -69,7 +69,7 @@ struct World {
     /// external refunds exceeded the charges.
     used: BTreeMap<(Timestamp, CallerId), i64>,
     decided: Vec<Result<(), RejectReason>>,
-    /// Whether replicas prefetch the whole limit of light callers too, as those of 0.5.0 do.
+    /// Whether replicas prefetch the whole limit of light callers too.
     prefetches_all: bool,
 }
 
@@ -127,7 +127,7 @@ impl World {
         });
         let answers: BTreeMap<ReplicaId, bool> = others.clone().map(|(id, .., answers)| (id, answers)).collect();
         let mut fleet = Snapshot::for_test((id, first, end), others);
-        fleet.set_contacts(|id| answers.get(&id).copied(), &heirs);
+        fleet.set_contacts(|id| answers.get(&id) == Some(&true), &heirs);
         fleet.inherit(Arc::clone(&self.replicas[me].seats), self.replicas[me].leaving.clone());
         fleet
     }

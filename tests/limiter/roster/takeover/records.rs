@@ -1,4 +1,4 @@
-//! The records of usage through upgrades and reboots. Without the preset, this release writes and gossips what 0.6.0 does.
+//! The records of usage through upgrades and reboots. Without the preset, pods neither store nor gossip them.
 
 use std::fs;
 

@@ -21,11 +21,11 @@ const SETTLING: Micros = 2_200_000;
 const SECOND_CRASH: Micros = 1_000_000;
 
 impl World {
-    /// Returns the running pods that replicate usage and are not gone.
+    /// Returns the running pods that are not gone.
     pub(in crate::fleet) fn budget_members(&self) -> Vec<usize> {
         let is_member = |number: &usize| {
             let replica = &self.replicas[*number];
-            replica.is_alive() && replica.wire >= crate::fleet::WIRE_VERSION && !self.budget.oracle.is_gone(*number)
+            replica.is_alive() && !self.budget.oracle.is_gone(*number)
         };
         (0..self.replicas.len()).filter(is_member).collect()
     }
@@ -132,8 +132,8 @@ impl World {
         let was_connected = survivors.iter().all(|peer| oracle.copies.works(replica, *peer, at));
         let is_disturbed = oracle.copies.is_disturbed(replica, at);
         let plan = &self.plan;
-        // With a static list, only a restart at the same address confirms a crash. An earlier release ignores the log.
-        let logs_return = plan.persists_state && !plan.uses_headless_service() && plan.releases.is_empty();
+        // With a static list, only a restart at the same address confirms a crash.
+        let logs_return = plan.persists_state && !plan.uses_headless_service();
         let is_awaited = plan.promise == Promise::Zero && !(is_disturbed && self.replicas[replica].leaving.is_some());
         let has_log = logs_return && is_awaited;
         if has_log && survivors.is_empty() {

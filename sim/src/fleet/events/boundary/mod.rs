@@ -1,8 +1,8 @@
 //! Hooks on a replica's outgoing and incoming messages. Most planted bugs, which test that the simulator's checks can
 //! fail, work by altering messages here.
 //!
-//! Invariant: without a planted bug, every message passes through unchanged, except that a pod of 0.4.0 neither
-//! sends nor reads those of a recount.
+//! Invariant: without a planted bug, every message passes through unchanged, except at the pods that the plan has
+//! withhold their additions, or ignore recounts.
 
 mod steps;
 

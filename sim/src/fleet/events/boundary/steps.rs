@@ -1,13 +1,26 @@
 //! Passing of messages through the hooks.
 
+use quotum::ledger::recount::RecountMessage;
+use quotum::ledger::silence::SilenceMessage;
 use quotum::ledger::{CallerOp, Message, ReplicaId, Row, Transmit};
 
 use super::{Receipt, corrupt_outgoing};
+use crate::Micros;
 use crate::canary::Canary;
-use crate::fleet::events::{recount_bugs, silence_bugs, slot_bugs, takeover_bugs};
+use crate::fleet::events::{recount_bugs, slot_bugs, takeover_bugs};
 use crate::fleet::world::World;
 
+/// How long a pod withholds its additions from a new peer. A pod of 0.8.0 does so until it knows that peer's version.
+const WITHHELD_FOR: Micros = 1_000_000;
+
 impl World {
+    /// Returns whether a replica now sends this peer only rows, requests and rosters.
+    pub(in crate::fleet) fn withholds_additions(&self, sender: usize, receiver: usize) -> bool {
+        let started = self.replicas[sender].born;
+        let both_started = started.max(self.replicas[receiver].born);
+        self.at < both_started + WITHHELD_FOR && self.plan.withholding.iter().any(|period| period.contains(&started))
+    }
+
     /// Notes whether a replica's outgoing messages include a transfer or a leaving replica's handoff, for the coverage
     /// report. Then alters them if the run has a planted bug.
     pub(in crate::fleet) fn outgoing(&mut self, replica: usize, mut transmits: Vec<Transmit>) -> Vec<Transmit> {
@@ -18,8 +31,8 @@ impl World {
             self.reach("handoff of callers");
         }
 
-        if self.runs_old_release(replica) {
-            transmits.retain(|transmit| transmit.message.to_recount().is_none());
+        if self.ignores_recounts(replica) {
+            transmits.retain(|transmit| !matches!(transmit.message, Message::Recount(_)));
         }
 
         let Some(canary) = self.boundary.canary else { return transmits };
@@ -43,10 +56,17 @@ impl World {
         from: ReplicaId,
         mut messages: Vec<Message>,
     ) -> Vec<Message> {
-        if self.runs_old_release(replica) {
-            let recounts = messages.extract_if(.., |message| message.to_recount().is_some()).count();
+        if self.by_id.get(&from).is_some_and(|sender| self.withholds_additions(*sender, replica)) {
+            let sent = messages.len();
+            messages = messages.into_iter().filter_map(without_addition).collect();
+            if messages.len() < sent {
+                self.reach("additions withheld");
+            }
+        }
+        if self.ignores_recounts(replica) {
+            let recounts = messages.extract_if(.., |message| matches!(message, Message::Recount(_))).count();
             if recounts > 0 {
-                self.reach("a pod of 0.4.0 ignored a recount");
+                self.reach("a pod ignored a recount");
             }
         }
 
@@ -60,15 +80,10 @@ impl World {
                 self.replicas.iter().filter(|other| !other.is_alive()).map(|other| other.id).collect();
             messages.retain(|message| !matches!(message, Message::Row(row) if dead.contains(&row.replica)));
         }
-        if canary == Canary::SavingsDropped {
-            messages.retain(|message| message.to_savings().is_none());
-        }
-        if canary == Canary::ClassRequestsIgnored {
-            messages.retain(|message| !matches!(message, Message::RequestFor(..)));
-        }
+        messages.retain(|message| !is_dropped(canary, message));
         if canary == Canary::SavingsAddedTwice {
             let other = ReplicaId::from_bits(from.bits() ^ 1);
-            for message in messages.iter().filter(|message| message.to_savings().is_some()) {
+            for message in messages.iter().filter(|message| matches!(message, Message::Savings(_))) {
                 self.with(replica, |ledger, now| ledger.handle_message(other, message.clone(), now));
             }
         }
@@ -102,7 +117,6 @@ impl World {
                     let is_leaving =
                         self.by_id.get(&from).is_some_and(|sender| self.replicas[*sender].leaving.is_some());
                     recount_bugs::corrupt(canary, message);
-                    silence_bugs::corrupt(canary, message);
                     slot_bugs::corrupt(canary, is_leaving, message);
                     self.boundary.usage.corrupt(canary, from, me, message);
                 }
@@ -115,5 +129,27 @@ impl World {
 
 /// Returns whether a message confirms that a peer has taken over a leaving replica's quota of per-caller limits.
 fn confirms_handoff(message: &Message) -> bool {
-    matches!(message, Message::Totals(totals) if matches!(totals.say, CallerOp::Received { callers } if callers < u64::MAX))
+    matches!(message, Message::Totals(totals) if matches!(totals.say, CallerOp::Received { .. }))
+}
+
+/// Returns what is left of a message without the wire format's additions.
+fn without_addition(message: Message) -> Option<Message> {
+    match message {
+        Message::Row(_) | Message::Request(_) | Message::Roster(_) => Some(message),
+        Message::RequestFor(_, request) => Some(Message::Request(request)),
+        _ => None,
+    }
+}
+
+/// Returns whether the planted bug is that the receiver ignores this kind of message.
+fn is_dropped(canary: Canary, message: &Message) -> bool {
+    matches!(
+        (canary, message),
+        (Canary::SavingsDropped, Message::Savings(_))
+            | (Canary::ClassRequestsIgnored, Message::RequestFor(..))
+            | (Canary::PollIgnored, Message::Recount(RecountMessage::Poll { .. }))
+            | (Canary::WitnessIgnored, Message::Silence(SilenceMessage::Reply(_)))
+            | (Canary::WaitingPodCounted, Message::Silence(SilenceMessage::Waiting(_)))
+            | (Canary::ReclaimedShareLent, Message::Silence(SilenceMessage::Reclaimed(_)))
+    )
 }
