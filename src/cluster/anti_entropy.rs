@@ -411,7 +411,7 @@ fn publish(chitchat: &mut Chitchat, roster: &RosterMessage, rows: &[Row], allowa
         }
     }
 
-    for (shard, value) in published.shards.publish(rows, allowance) {
+    for (shard, value) in published.shards.publish(roster.from, rows, allowance) {
         own.set(shards::name(shard), value);
     }
 }

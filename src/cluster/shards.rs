@@ -77,9 +77,9 @@ impl Default for Shards {
 }
 
 impl Shards {
-    /// Returns the values to publish in this interval. Their total size averages at most `allowance` bytes, and never
-    /// exceeds it by more than one value.
-    pub(crate) fn publish(&mut self, rows: &[Row], allowance: usize) -> Vec<(usize, String)> {
+    /// Returns the values that replica `me` publishes in this interval. Their total size averages at most `allowance`
+    /// bytes, and never exceeds it by more than one value.
+    pub(crate) fn publish(&mut self, me: ReplicaId, rows: &[Row], allowance: usize) -> Vec<(usize, String)> {
         // Carry over unused allowance, but at most enough for one value.
         self.budget = self.budget.min(MAX_SHARD + VALUE_OVERHEAD).saturating_add(allowance);
 
@@ -91,7 +91,7 @@ impl Shards {
         let mut values = Vec::new();
         for shard in (self.turn..SHARDS).chain(0..self.turn) {
             let published = &mut self.published[shard];
-            let (value, next) = value(&mut spread[shard], published.next);
+            let (value, next) = value(me, &mut spread[shard], published.next);
             // An empty shard is published only to replace an earlier value.
             let is_unchanged = published.value.as_ref().map_or(value.is_empty(), |before| *before == value);
             if is_unchanged {
@@ -125,12 +125,12 @@ fn shard_of(row: &Row) -> usize {
 
 /// Encodes as many of a shard's usage records as fit in one value, starting at `first` and wrapping around. Also
 /// returns the first record that did not fit.
-fn value(rows: &mut [&Row], first: Option<RowId>) -> (String, Option<RowId>) {
+fn value(me: ReplicaId, rows: &mut [&Row], first: Option<RowId>) -> (String, Option<RowId>) {
     // Sort, so that unchanged rows give an identical value, which is not published again.
     rows.sort_by_key(|row| row_id(row));
     let begin = first.map_or(0, |first| rows.partition_point(|row| row_id(row) < first));
 
-    let Some(mut writer) = rows.first().map(|row| Writer::new(row.replica)) else { return (String::new(), None) };
+    let mut writer = Writer::new(me);
     let mut bytes = Vec::new();
     for row in rows[begin..].iter().chain(&rows[..begin]) {
         let before = bytes.len();

@@ -7,8 +7,8 @@
 
 use std::collections::BTreeMap;
 
-use super::ReplicaId;
 use super::leb128::{put_number, take_number};
+use super::replica_id::ReplicaId;
 use crate::quota::LimitId;
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -13,8 +13,8 @@
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::ops::Range;
 
-use super::ReplicaId;
 use super::leb128::{put_number, take_number};
+use super::replica_id::ReplicaId;
 use crate::quota::Timestamp;
 
 /// The most subjects in one message, so that a reply fits into one datagram.

@@ -85,11 +85,11 @@ fn messages_of_one_peer_share_a_payload_in_order() {
 
 #[test]
 fn broadcast_reaches_every_peer_within_the_size_limit() {
-    let parcels = outbox().pack((0..100).map(|version| to(Target::Everyone, row(version))));
+    let parcels = outbox().pack((0..300).map(|version| to(Target::Everyone, row(version))));
     for id in [A, B] {
         let of: Vec<_> = parcels.iter().filter(|parcel| parcel.receiver == Some(id)).cloned().collect();
         assert!(of.len() > 1);
-        assert_eq!(read(&of), (0..100).map(row).collect::<Vec<_>>());
+        assert_eq!(read(&of), (0..300).map(row).collect::<Vec<_>>());
     }
 }
 

@@ -8,11 +8,12 @@ use super::super::wire;
 use super::*;
 use crate::ledger::{Key, LimitId, Quota, Timestamp, WindowId, Zone};
 
+const ME: ReplicaId = ReplicaId::from_bits(u128::MAX);
 const INTERVAL: Duration = Duration::from_millis(500);
 
 fn row(limit: u64, version: u64) -> Row {
     Row {
-        replica: ReplicaId::from_bits(u128::MAX),
+        replica: ME,
         key: Key { limit: LimitId::from_bits(limit), quota: Quota::tokens(100).per_minute() },
         window: WindowId::starting(Timestamp::from_unix_ms(1_763_856_000_000)),
         version,
@@ -27,7 +28,7 @@ fn row(limit: u64, version: u64) -> Row {
 }
 
 fn rows_in(value: &str) -> Vec<Row> {
-    let messages = wire::decode(ReplicaId::from_bits(u128::MAX), &text::decode(value).unwrap()).unwrap();
+    let messages = wire::decode(ME, &text::decode(value).unwrap()).unwrap();
     messages
         .into_iter()
         .map(|message| if let Message::Row(row) = message { row } else { panic!("{message:?}") })
@@ -86,20 +87,20 @@ fn unchanged_rows_are_published_once() {
     let mut shards = Shards::default();
     let mut peers = Peers::default();
     for _ in 0..Shards::round(1, 2_000) {
-        peers.read(&shards.publish(&rows, 2_000));
+        peers.read(&shards.publish(ME, &rows, 2_000));
     }
     assert_eq!(peers.0.len(), 200);
     // Passing the same rows in another order publishes nothing.
     let reversed: Vec<Row> = rows.into_iter().rev().collect();
-    assert_eq!(shards.publish(&reversed, 100_000), []);
+    assert_eq!(shards.publish(ME, &reversed, 100_000), []);
 }
 
 #[test]
 fn closed_window_is_removed_from_its_shard() {
     let mut shards = Shards::default();
-    assert_eq!(shards.publish(&[row(5, 1)], 2_000).len(), 1);
-    assert_eq!(shards.publish(&[], 2_000), [(shard_of(&row(5, 1)), String::new())]);
-    assert_eq!(shards.publish(&[], 2_000), []);
+    assert_eq!(shards.publish(ME, &[row(5, 1)], 2_000).len(), 1);
+    assert_eq!(shards.publish(ME, &[], 2_000), [(shard_of(&row(5, 1)), String::new())]);
+    assert_eq!(shards.publish(ME, &[], 2_000), []);
 }
 
 #[test]
@@ -112,7 +113,7 @@ fn all_parts_of_a_split_row_are_published() {
     let mut shards = Shards::default();
     let mut peers = Peers::default();
     for _ in 0..Shards::round(parts.len(), 600) {
-        peers.read(&shards.publish(&parts, 600));
+        peers.read(&shards.publish(ME, &parts, 600));
     }
     assert_eq!(peers.0.len(), parts.len());
 }
@@ -152,7 +153,7 @@ proptest! {
             for _ in 0..round {
                 let rows: Vec<Row> = limits.iter().map(|limit| row(*limit, if limit % busy == 0 { now } else { since })).collect();
                 now += 1;
-                let values = shards.publish(&rows, allowance);
+                let values = shards.publish(ME, &rows, allowance);
                 published += cost(&values);
                 prop_assert!(cost(&values) <= allowance + MAX_SHARD + VALUE_OVERHEAD);
                 prop_assert!(values.iter().all(|(shard, value)| *shard < SHARDS && value.len() <= MAX_SHARD));
