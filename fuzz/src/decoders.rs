@@ -17,7 +17,7 @@ use quotum::layer::{
     ReadUsage, Report, Tokenizer,
 };
 use quotum::ledger::{
-    Contact, Directory, Gone, Message, PART, ReplicaId, RosterSettings, Saved, Slot, StateStore, Timestamp,
+    Contact, Directory, Endpoint, Gone, Message, PART, ReplicaId, RosterSettings, Saved, StateStore, Timestamp,
 };
 use quotum::{Claim, Clock, Limiter, Quota};
 
@@ -90,7 +90,7 @@ fn receive(messages: Vec<Message>) {
     let quota = Quota::tokens(100).per_minute();
     let builder = Limiter::builder().clock(FixedClock).deployment("gpt", [quota]).classes("gpt", [("prod", 1)]);
     let Ok(limiter) = builder.build() else { return };
-    let slot = Slot { node: "us".into(), addr: ([10, 0, 0, 1], 7946).into(), exclusive: true };
+    let slot = Endpoint { node: "us".into(), addr: ([10, 0, 0, 1], 7946).into(), exclusive: true };
     let settings = RosterSettings { directory: Directory::Name, ..RosterSettings::default() };
     limiter
         .attach(US, slot, settings, std::time::Duration::from_millis(100))

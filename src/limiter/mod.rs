@@ -204,7 +204,7 @@ impl Limiter {
     pub fn attach(
         &self,
         me: ReplicaId,
-        slot: crate::ledger::Slot,
+        slot: crate::ledger::Endpoint,
         settings: RosterSettings,
         interval: Duration,
     ) -> Result<(), JoinedBefore> {

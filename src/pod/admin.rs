@@ -168,7 +168,7 @@ fn add_unusable(shown: &mut PodStatus, limiter: &Limiter) {
         let limits = shown.limits.iter_mut().filter(|limit| *limit.limit_id == *found.limit);
         for quota in limits.flat_map(|limit| &mut limit.quotas) {
             if quota.quota == found.quota.to_string() {
-                quota.unusable = Some(found.amount).min(quota.remaining);
+                quota.unusable = Some(found.amount.min(quota.remaining));
             }
         }
     }

@@ -33,8 +33,8 @@ pub struct CallersStatus {
     pub total: CallerUsage,
     /// The callers with the highest usage or the most rejections in the last 10 to 20 minutes.
     pub busiest: Vec<CallerStatus>,
-    /// The length of the period that `busiest` covers. Earlier releases do not report it.
-    pub busiest_period_ms: Option<u64>,
+    /// The length of the period that `busiest` covers.
+    pub busiest_period_ms: u64,
 }
 
 /// Statistics for one caller.
@@ -133,7 +133,7 @@ impl BusyCallers {
                 each: each.clone(),
                 total: kind.total.with_all_rejections(),
                 busiest: kind.busiest(),
-                busiest_period_ms: now.saturating_duration_since(kind.since).as_millis().try_into().ok(),
+                busiest_period_ms: now.saturating_duration_since(kind.since).as_millis() as u64,
             }
         });
         shown.collect()

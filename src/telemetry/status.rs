@@ -321,8 +321,8 @@ pub struct QuotaStatus {
     pub window_start_unix_ms: u64,
     /// The amount reserved and not refunded by all pods together, as far as this pod knows.
     pub used: u64,
-    /// The part of `limit` that is not used. Earlier releases do not report it.
-    pub remaining: Option<u64>,
+    /// The part of `limit` that is not used.
+    pub remaining: u64,
     /// In a window of over a minute, the part of `remaining` that no reachable pod has held for several seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unusable: Option<u64>,
@@ -582,7 +582,7 @@ impl From<&(crate::Standing, Counters, Option<Overshoot>)> for QuotaStatus {
             version: format!("{:016x}", standing.quota.version()),
             window_start_unix_ms: standing.window_start.unix_ms(),
             used: standing.used,
-            remaining: Some(standing.available()),
+            remaining: standing.available(),
             refill: standing.is_bucket().then(|| standing.quota.amount()),
             unusable: None,
             margin_reachable: standing.margin_reachable,

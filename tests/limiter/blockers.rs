@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use quotum::Quota;
 use quotum::ledger::{
-    Blocked, BlockedKind, Directory, Gone, Ledger, MAX_MEMBERS, Member, Message, Note, OnSilence, ReplicaId,
-    RosterMessage, RosterNote, RosterSettings, Slot, Timestamp,
+    Blocked, BlockedKind, Directory, Endpoint, Gone, Ledger, MAX_MEMBERS, Member, Message, Note, OnSilence, ReplicaId,
+    RosterMessage, RosterNote, RosterSettings, Timestamp,
 };
 
 use crate::fleet::{Fleet, address};
@@ -227,7 +227,7 @@ fn too_many_members_are_reported() {
     let fleet = Fleet::joined(quota(), START, 1);
     let member = |number: usize| Member {
         id: ReplicaId::new(Timestamp::from_unix_ms(START + 1), number as u128 + 1),
-        slot: Slot { node: format!("n-{number}").into(), addr: ([10, 1, 1, 1], 7946).into(), exclusive: false },
+        slot: Endpoint { node: format!("n-{number}").into(), addr: ([10, 1, 1, 1], 7946).into(), exclusive: false },
         counts: Timestamp::ZERO,
         gone: None,
         seen: 0,
@@ -246,7 +246,7 @@ fn too_many_members_are_reported() {
 fn duplicate_node_name_is_logged_once() {
     let fleet = Fleet::joined(quota(), START, 1);
     let from = ReplicaId::new(Timestamp::from_unix_ms(START + 1), 5);
-    let slot = Slot { node: "pod-0".into(), addr: address(5), exclusive: false };
+    let slot = Endpoint { node: "pod-0".into(), addr: address(5), exclusive: false };
     for revision in 1..50 {
         let members = vec![Member { id: from, slot: slot.clone(), counts: Timestamp::ZERO, gone: None, seen: 0 }];
         let (floor, watermark) = (Timestamp::ZERO, Timestamp::ZERO);

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quotum::ledger::{
-    Contact, Directory, Key, LimitId, MAX_MEMBERS, MAX_QUOTAS, Member, Message, Note, ReplicaId, RosterMessage,
-    RosterNote, RosterSettings, Row, Slot, Timestamp, Unit,
+    Contact, Directory, Endpoint, Key, LimitId, MAX_MEMBERS, MAX_QUOTAS, Member, Message, Note, ReplicaId,
+    RosterMessage, RosterNote, RosterSettings, Row, Timestamp, Unit,
 };
 use quotum::{BuildError, Builder, Claim, Clock, Limiter, Quota};
 
@@ -44,7 +44,7 @@ fn addr(number: u128) -> SocketAddr {
 }
 
 fn member(number: u128) -> Member {
-    let slot = Slot { node: format!("pod-{number}").into(), addr: addr(number), exclusive: true };
+    let slot = Endpoint { node: format!("pod-{number}").into(), addr: addr(number), exclusive: true };
     Member { id: replica(number), slot, counts: Timestamp::ZERO, gone: None, seen: 0 }
 }
 
@@ -53,7 +53,7 @@ fn limiter() -> Limiter {
     let limiter = builder(["gpt".to_owned()]).build().unwrap();
     limiter.handle("gpt").unwrap().try_acquire(Claim::tokens(200)).unwrap().settle(200);
     let settings = RosterSettings { directory: Directory::Static, ..RosterSettings::default() };
-    let slot = Slot { node: "me".into(), addr: addr(0), exclusive: true };
+    let slot = Endpoint { node: "me".into(), addr: addr(0), exclusive: true };
     limiter.attach(ReplicaId::new(NOON, 1), slot, settings, Duration::from_millis(100)).unwrap();
     receive(&limiter, 1, Message::Row(row(1, "gpt", THEIRS)));
     assert_eq!(used(&limiter), 200 + THEIRS);

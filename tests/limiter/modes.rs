@@ -115,7 +115,7 @@ mod elastic {
             handle.try_acquire(Claim::tokens(amount)).expect("covered").settle(amount);
         }
         let id = quotum::ledger::ReplicaId::new(limiter.now(), 5);
-        let slot = quotum::ledger::Slot { node: "pod".into(), addr: address(0), exclusive: true };
+        let slot = quotum::ledger::Endpoint { node: "pod".into(), addr: address(0), exclusive: true };
         let settings = RosterSettings { directory: Directory::Static, ..RosterSettings::default() };
         limiter.attach(id, slot, settings, std::time::Duration::from_millis(100)).expect("it joins once");
         let standing = handle.standings()[0];

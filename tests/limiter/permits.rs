@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use quotum::ledger::{Directory, LimitId, Message, ReplicaId, RosterSettings, Slot, Target, Transmit};
+use quotum::ledger::{Directory, Endpoint, LimitId, Message, ReplicaId, RosterSettings, Target, Transmit};
 use quotum::{BuildError, Claim, Denied, Limiter, Mode, Permit, Policy, Quota, Unit};
 
 use crate::fleet::{self, ManualClock};
@@ -405,7 +405,7 @@ fn joining_forfeits_standalone_rights_despite_concurrent_reservations() {
             while !running.load(Ordering::SeqCst) {
                 std::hint::spin_loop();
             }
-            let slot = Slot { node: "pod".into(), addr: fleet::address(0), exclusive: true };
+            let slot = Endpoint { node: "pod".into(), addr: fleet::address(0), exclusive: true };
             let settings = RosterSettings { directory: Directory::Static, ..RosterSettings::default() };
             let _ = limiter.attach(ReplicaId::new(limiter.now(), round), slot, settings, Duration::from_millis(100));
             joined.store(true, Ordering::SeqCst);
@@ -418,7 +418,7 @@ fn joining_forfeits_standalone_rights_despite_concurrent_reservations() {
 fn pause_is_broadcast_immediately_and_only_once() {
     let (limiter, _) = limiter(&[Quota::tokens(1_000).per_minute()], Policy::default());
     let handle = limiter.handle("gpt").expect("configured");
-    let slot = Slot { node: "pod".into(), addr: fleet::address(0), exclusive: true };
+    let slot = Endpoint { node: "pod".into(), addr: fleet::address(0), exclusive: true };
     let settings = RosterSettings { directory: Directory::Static, ..RosterSettings::default() };
     let attached = limiter.attach(ReplicaId::new(limiter.now(), 1), slot, settings, Duration::from_millis(100));
     attached.expect("it joins once");

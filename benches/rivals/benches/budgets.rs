@@ -17,7 +17,7 @@ use allocation_counter::measure;
 use quotum::cluster::frame::{Frames, KeyRing};
 use quotum::cluster::inbox::{Content, Inbox};
 use quotum::cluster::outbox::{Outbox, Parcel};
-use quotum::ledger::{Directory, ReplicaId, RosterSettings, Slot, Timestamp, Zone};
+use quotum::ledger::{Directory, Endpoint, ReplicaId, RosterSettings, Timestamp, Zone};
 use quotum::{Callers, Claim, Clock, Limiter, Quota};
 use quotum_bench::{Contender, Times, race};
 
@@ -142,7 +142,7 @@ impl Fleet {
         for pod in self.pods.len()..pods {
             let limiter = Limiter::builder().clock(self.clock.clone()).build().expect("the configuration is valid");
             let id = ReplicaId::new(self.clock.now(), pod as u128 + 1);
-            let slot = Slot { node: format!("pod-{pod}").into(), addr: address(pod), exclusive: true };
+            let slot = Endpoint { node: format!("pod-{pod}").into(), addr: address(pod), exclusive: true };
             let settings = RosterSettings { directory: Directory::Name, ..RosterSettings::default() };
             limiter.attach(id, slot, settings, INTERVAL).expect("the limiter is new");
             let quota = Quota::tokens(100_000_000).per_month(Zone::UTC);

@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use allocation_counter::measure;
 use quotum::ledger::{
-    Contact, Directory, Key, LimitId, Member, Message, ReplicaId, RequestKind, RightsRequest, RosterMessage,
-    RosterSettings, Row, Slot, Timestamp, WindowId,
+    Contact, Directory, Endpoint, Key, LimitId, Member, Message, ReplicaId, RequestKind, RightsRequest, RosterMessage,
+    RosterSettings, Row, Timestamp, WindowId,
 };
 use quotum::{Claim, Clock, Limiter, Quota};
 
@@ -127,9 +127,9 @@ fn id(replica: usize) -> ReplicaId {
     ReplicaId::new(Timestamp::from_unix_ms(NOON - 100_000 + replica as u64), replica as u128)
 }
 
-fn slot(replica: usize) -> Slot {
+fn slot(replica: usize) -> Endpoint {
     let addr = SocketAddr::from(([10, 0, 0, replica as u8], 7946));
-    Slot { node: format!("pod-{replica}").into(), addr, exclusive: true }
+    Endpoint { node: format!("pod-{replica}").into(), addr, exclusive: true }
 }
 
 /// Joins a fleet in which every peer is listed and has replied.

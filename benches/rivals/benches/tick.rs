@@ -13,8 +13,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use quotum::ledger::{
-    Contact, Directory, Key, LimitId, Member, Message, ReplicaId, RosterMessage, RosterSettings, Row, Slot, Timestamp,
-    WindowId,
+    Contact, Directory, Endpoint, Key, LimitId, Member, Message, ReplicaId, RosterMessage, RosterSettings, Row,
+    Timestamp, WindowId,
 };
 use quotum::{Claim, Clock, Limiter, Quota};
 use rustix::time::{ClockId, clock_gettime};
@@ -85,9 +85,9 @@ fn id(replica: usize) -> ReplicaId {
     ReplicaId::new(Timestamp::from_unix_ms(NOON - 1_000_000 + replica as u64), replica as u128)
 }
 
-fn slot(replica: usize) -> Slot {
+fn slot(replica: usize) -> Endpoint {
     let addr = SocketAddr::from(([10, 0, (replica / 250) as u8, (replica % 250) as u8], 7946));
-    Slot { node: format!("pod-{replica}").into(), addr, exclusive: true }
+    Endpoint { node: format!("pod-{replica}").into(), addr, exclusive: true }
 }
 
 impl Fleet {

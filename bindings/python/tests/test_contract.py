@@ -1,7 +1,7 @@
 """Compatibility check of the installed package against `tests/contract/python.txt`.
 
-Lines may be added to that file, but never removed or changed. A new parameter needs a default, and its release adds
-another line for that name.
+A line leaves that file only with a deliberate break. A new parameter needs a default, and its release adds another
+line for that name.
 """
 
 from __future__ import annotations

@@ -110,14 +110,10 @@ def test_a_file_whose_entries_all_have_a_limit_of_0_starts_and_serves_nothing(up
             until(lambda expected=expected: route(proxy, upstream, "m")[0] == expected)
 
 
-@pytest.mark.parametrize("value", [True, "os.environ/ON"])
-def test_use_litellm_proxy_in_a_form_that_was_ignored_is_a_warning(value, upstream, tmp_path):
+@pytest.mark.parametrize("value", [True, "True", "os.environ/ON"])
+def test_use_litellm_proxy_in_any_form_leaves_no_entry_to_serve(value, upstream, tmp_path):
     variables = {"ON": "true", "USE_LITELLM_PROXY": value}
     config = {"model_list": [entry("m", "ok", upstream.base)], "environment_variables": variables}
-    with serve(tmp_path, config) as proxy:
-        assert route(proxy, upstream, "m") == (200, ["ok"])
-    assert "environment_variables.USE_LITELLM_PROXY (requests go to" in (tmp_path / "log").read_text()
-    variables["USE_LITELLM_PROXY"] = "True"
     assert check_config(tmp_path, config)[0] == 64
 
 

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use quotum::ledger::{Directory, FirstWindow, Ledger, LostPods, OnSilence, ReplicaId, RosterSettings, Slot};
+use quotum::ledger::{Directory, Endpoint, FirstWindow, Ledger, LostPods, OnSilence, ReplicaId, RosterSettings};
 use quotum::{Limiter, Timestamp};
 
 use super::caller_load::CallerLoad;
@@ -102,7 +102,8 @@ impl World {
 
         let addr = self.replicas[number].addr;
         let pod_name = self.kubernetes.as_ref().and_then(|cluster| cluster.pod_name(self.replicas[number].slot));
-        let slot = Slot { node: pod_name.unwrap_or_else(|| node(addr)).into(), addr, exclusive: self.plan.exclusive };
+        let slot =
+            Endpoint { node: pod_name.unwrap_or_else(|| node(addr)).into(), addr, exclusive: self.plan.exclusive };
 
         let version = self.version_of(self.replicas[number].slot);
         let has_deployment = !self.versions[version].is_empty();

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use quotum::ledger::{OnSilence, Slot, WindowKind};
+use quotum::ledger::{Endpoint, OnSilence, WindowKind};
 use quotum::{Builder, Limiter, Policy, Quota};
 
 use super::DEPLOYMENT;
@@ -212,7 +212,7 @@ impl World {
         let clock = process.clock.clone();
         let id = self.replicas[replica].id;
         let addr = self.replicas[replica].addr;
-        let slot = Slot { node: format!("node-{}", addr.ip()).into(), addr, exclusive: self.plan.exclusive };
+        let slot = Endpoint { node: format!("node-{}", addr.ip()).into(), addr, exclusive: self.plan.exclusive };
 
         let mut settings = self.plan.settings;
         if inside {

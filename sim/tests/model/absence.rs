@@ -14,7 +14,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use quotum::ledger::{
-    Absence, Contact, Directory, Key, LimitId, Quota, ReplicaId, Roster, RosterSettings, Slot, Timestamp, WindowLength,
+    Absence, Contact, Directory, Endpoint, Key, LimitId, Quota, ReplicaId, Roster, RosterSettings, Timestamp,
+    WindowLength,
 };
 
 const ROUNDS: u64 = 6;
@@ -73,7 +74,7 @@ fn address(replica: usize) -> SocketAddr {
 }
 
 fn roster(replica: usize, node: &str, now: Timestamp) -> Roster {
-    let slot = Slot { node: node.into(), addr: address(replica), exclusive: true };
+    let slot = Endpoint { node: node.into(), addr: address(replica), exclusive: true };
     let settings = RosterSettings { directory: Directory::Name, absent_for: ABSENT_FOR, ..RosterSettings::default() };
     Roster::new(ReplicaId::new(now, replica as u128 + 1), slot, settings, now)
 }

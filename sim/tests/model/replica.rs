@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quotum::ledger::{
-    Contact, Directory, FirstWindow, Key, LimitId, MAX_LEAD, Member, OnSilence, Quota, ReplicaId, Roster,
-    RosterMessage, RosterSettings, Slot, Timestamp, Window, WindowLength,
+    Contact, Directory, Endpoint, FirstWindow, Key, LimitId, MAX_LEAD, Member, OnSilence, Quota, ReplicaId, Roster,
+    RosterMessage, RosterSettings, Timestamp, Window, WindowLength,
 };
 
 /// The limit of each window.
@@ -530,8 +530,8 @@ fn address(slot: u8) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, 1], 7_000 + u16::from(slot)))
 }
 
-fn place(slot: u8) -> Slot {
-    Slot { node: format!("pod-{slot}").into(), addr: address(slot), exclusive: true }
+fn place(slot: u8) -> Endpoint {
+    Endpoint { node: format!("pod-{slot}").into(), addr: address(slot), exclusive: true }
 }
 
 fn member(id: ReplicaId, slot: u8) -> Member {

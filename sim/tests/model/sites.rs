@@ -12,8 +12,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use quotum::ledger::{
-    Contact, Directory, Key, LimitId, NameAnswer, OnSilence, Quota, ReplicaId, Roster, RosterSettings, Slot, Timestamp,
-    WindowLength,
+    Contact, Directory, Endpoint, Key, LimitId, NameAnswer, OnSilence, Quota, ReplicaId, Roster, RosterSettings,
+    Timestamp, WindowLength,
 };
 
 const ROUNDS: u64 = 5;
@@ -63,7 +63,7 @@ fn time(round: u64) -> Timestamp {
 
 impl Search {
     fn start(&self, pod: usize, now: Timestamp) -> Roster {
-        let slot = Slot { node: pod.to_string().into(), addr: address(pod), exclusive: true };
+        let slot = Endpoint { node: pod.to_string().into(), addr: address(pod), exclusive: true };
         let (directory, absent_for, on_silence) = (Directory::Name, ROUND * 3, self.on_silence);
         let settings = RosterSettings { directory, absent_for, on_silence, ..RosterSettings::default() };
         Roster::new(ReplicaId::new(now, pod as u128 + 1), slot, settings, now)

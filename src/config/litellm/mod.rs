@@ -144,8 +144,7 @@ pub(in crate::config) fn read(text: &str, name: &str, env: Option<Environment<'_
     };
 
     let file = Map::of(&whole.tree);
-    let mut variables = variables::of(file, env);
-    let ignored = variables::disable_proxy_switch(file, &mut variables).into_iter().collect();
+    let variables = variables::of(file, env);
     let read = Read { unchecked: whole.unchecked, files: whole.files, ..Read::default() };
 
     let mut reader = Reader {
@@ -159,7 +158,7 @@ pub(in crate::config) fn read(text: &str, name: &str, env: Option<Environment<'_
         shared: SharedLimits::default(),
         tokens: Vec::new(),
         rejects_guardrails: false,
-        ignored,
+        ignored: BTreeSet::new(),
         out_of_range: Vec::new(),
         tls_files: TlsFiles::default(),
         fallbacks: Arc::default(),

@@ -10,8 +10,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use self::names::title;
-use crate::Preset;
-use crate::ledger::{BlockedKind, FirstWindow};
+use crate::ledger::BlockedKind;
 use crate::pod::{settings, terminal};
 use crate::telemetry::{
     CallerUsage, CallersStatus, Class, ClassQuota, Excess, LearnedLimit, Limit, LimitUsage, Peer, PodStatus,
@@ -223,12 +222,9 @@ fn show_callers(kind: &CallersStatus, now_unix_ms: u64, only: &str, lines: &mut 
         if only.is_empty() { ("since this pod started", "") } else { ("since it started", " on this pod") };
     writeln!(lines, "\nper {}{only}: {} {total}", kind.each, format_usage(&kind.total))?;
 
-    let period = match kind.busiest_period_ms {
-        Some(length) => format!("since {}", format_time_as(now_unix_ms.saturating_sub(length), "%R UTC")),
-        None => "in the last 10 to 20 minutes".to_owned(),
-    };
+    let since = format_time_as(now_unix_ms.saturating_sub(kind.busiest_period_ms), "%R UTC");
     for caller in &kind.busiest {
-        writeln!(lines, "  {}: {}{each} {period}", caller.who, format_usage(&caller.asked))?;
+        writeln!(lines, "  {}: {}{each} since {since}", caller.who, format_usage(&caller.asked))?;
     }
     Ok(())
 }
@@ -241,14 +237,6 @@ fn format_usage(usage: &CallerUsage) -> String {
         others => format!(" ({} by other limits)", grouped(others)),
     };
     format!("{requests}, {tokens} tokens, {} rejected{others}", grouped(usage.rejected()))
-}
-
-/// Returns whether the pod's settings let it use a running window of which it was given no share.
-fn takes_over(status: &PodStatus) -> bool {
-    // Pods up to 0.7.0 lack the field `takes_over`, and older ones do not report these settings either.
-    let lost_pods = settings::parse_lost_pods(&status.lost_pods).ok();
-    let first_window = settings::first_window(&status.first_window).unwrap_or(FirstWindow::Admit);
-    status.preset == Preset::WholeLimit.name() && Preset::WholeLimit.takes_over(lost_pods, first_window)
 }
 
 fn condition(status: &PodStatus) -> String {
@@ -269,7 +257,7 @@ fn condition(status: &PodStatus) -> String {
         return "is not ready: waiting for the first exchange with its peers".into();
     }
 
-    if status.has_share || takes_over(status) {
+    if status.has_share || status.takes_over {
         return "is ready".into();
     }
     match status.joined_at_unix_ms {
@@ -552,7 +540,7 @@ fn show_bucket(quota: &QuotaStatus, refill: u64, all_reachable: bool, lines: &mu
         ms => readable_quota(&format!("per {:?}", Duration::from_millis(ms))),
     };
     let unit = quota.unit.replace('_', " ");
-    let available = grouped(quota.remaining.unwrap_or(0));
+    let available = grouped(quota.remaining);
     write!(lines, "  {} {unit} {period}, at most {} at once. ", grouped(refill), grouped(quota.limit))?;
 
     if quota.margin_unreachable > 0 {
@@ -588,10 +576,9 @@ fn show_quota(quota: &QuotaStatus, all_reachable: bool, scope: &str, lines: &mut
     }
     writeln!(lines, ")")?;
 
-    let Some(remaining) = quota.remaining else { return Ok(()) };
     // `vested` is the part of the limit that has been released so far. `remaining` includes the unreleased rest.
-    let later = quota.limit.saturating_sub(quota.vested).min(remaining);
-    let left = abbreviated((remaining - later).saturating_sub(held));
+    let later = quota.limit.saturating_sub(quota.vested).min(quota.remaining);
+    let left = abbreviated((quota.remaining - later).saturating_sub(held));
     let later = if later > 0 { format!(", and {} to be released", abbreviated(later)) } else { String::new() };
     writeln!(lines, "    {} used{scope}, {left} left{later}", abbreviated(quota.used))
 }

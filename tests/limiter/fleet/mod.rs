@@ -29,7 +29,8 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use quotum::ledger::{
-    Contact, Directory, Ledger, Message, PART, ReplicaId, RosterSettings, Slot, StateStore, Target, Timestamp, Transmit,
+    Contact, Directory, Endpoint, Ledger, Message, PART, ReplicaId, RosterSettings, StateStore, Target, Timestamp,
+    Transmit,
 };
 use quotum::{Claim, Clock, Handle, Limiter, Mode, Policy, Preset, Quota, Unit};
 
@@ -228,7 +229,7 @@ impl Fleet {
         let limiter = builder.build().expect("a valid configuration");
         let id = ReplicaId::new(Timestamp::from_unix_ms(started), u128::from(self.seed) * 7_919);
         let addr = address(slot);
-        let slot = Slot { node: format!("pod-{slot}").into(), addr, exclusive: true };
+        let slot = Endpoint { node: format!("pod-{slot}").into(), addr, exclusive: true };
         limiter
             .attach(id, slot, RosterSettings { directory, ..settings }, Duration::from_millis(100))
             .expect("it joins once");

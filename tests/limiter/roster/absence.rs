@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use quotum::Limiter;
-use quotum::ledger::{Directory, Ledger, ReplicaId, RosterSettings, Slot, Timestamp};
+use quotum::ledger::{Directory, Endpoint, Ledger, ReplicaId, RosterSettings, Timestamp};
 
 use super::{LIMIT, MINUTE, START, quota};
 use crate::fleet::{DEPLOYMENT, Fleet, address};
@@ -47,7 +47,7 @@ fn a_pod_of_another_name_at_a_dead_pods_address_makes_it_absent() {
     pod.limiter = Limiter::builder().deployment(DEPLOYMENT, [quota()]).clock(pod.clock.clone()).build().unwrap();
     pod.handle = pod.limiter.handle(DEPLOYMENT).unwrap();
     pod.id = ReplicaId::new(Timestamp::from_unix_ms(fleet.now_ms), 1);
-    let slot = Slot { node: "another-name".into(), addr: address(0), exclusive: true };
+    let slot = Endpoint { node: "another-name".into(), addr: address(0), exclusive: true };
     pod.limiter.attach(pod.id, slot, settings(), Duration::from_millis(100)).unwrap();
     run_until(&mut fleet, START + MINUTE + 1_000);
     assert_eq!(fleet.drain_all(1), 3 * LIMIT / 4, "not before absent_for");

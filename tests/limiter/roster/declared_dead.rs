@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quotum::ledger::{Directory, Member, Message, ReplicaId, RosterMessage, RosterSettings, Slot, Timestamp};
+use quotum::ledger::{Directory, Endpoint, Member, Message, ReplicaId, RosterMessage, RosterSettings, Timestamp};
 
 use super::{LIMIT, MINUTE, START, quota, settings};
 use crate::fleet::{Fleet, address};
@@ -24,7 +24,7 @@ fn behind_service(left: u128) -> Fleet {
         let now = Timestamp::from_unix_ms(fleet.now_ms);
         let member = |number: u128| Member {
             id: ReplicaId::new(now, number),
-            slot: Slot {
+            slot: Endpoint {
                 node: format!("quotum-7d9c5b6f4-{number:05}").into(),
                 addr: ([10, 1, (number / 250) as u8, (number % 250) as u8], 7946).into(),
                 exclusive: true,

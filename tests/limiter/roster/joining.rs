@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quotum::ledger::{
-    Contact, Directory, FirstWindow, Key, LimitId, OnSilence, ReplicaId, Roster, RosterSettings, Slot,
+    Contact, Directory, Endpoint, FirstWindow, Key, LimitId, OnSilence, ReplicaId, Roster, RosterSettings,
 };
 use quotum::{Quota, Timestamp};
 
@@ -59,7 +59,7 @@ fn newcomer_introduced_by_another_strands_nothing() {
     let now = Timestamp::from_unix_ms(START + MINUTE - 1_900);
     let listed = [address(0), address(1), address(2)];
     let start = |pod: usize, listed: &[_]| {
-        let slot = Slot { node: format!("pod-{pod}").into(), addr: address(pod), exclusive: true };
+        let slot = Endpoint { node: format!("pod-{pod}").into(), addr: address(pod), exclusive: true };
         let settings = RosterSettings { directory: Directory::Name, ..settings() };
         let mut roster = Roster::new(ReplicaId::new(now, pod as u128), slot, settings, now);
         roster.handle_listing(listed, now);
@@ -293,7 +293,7 @@ fn limiter_joins_only_once_and_transfers_nothing_twice() {
     let limiter = fleet.pods[0].limiter.clone();
     limiter.detach();
     let id = ReplicaId::new(limiter.now(), 99);
-    let slot = Slot { node: "pod-0".into(), addr: address(0), exclusive: true };
+    let slot = Endpoint { node: "pod-0".into(), addr: address(0), exclusive: true };
     let again = limiter.attach(id, slot, RosterSettings::default(), Duration::from_millis(100));
     assert!(again.is_err_and(|error| error.to_string().contains("build another one")));
     fleet.run(10);

@@ -41,14 +41,9 @@ fn a_reclaimed_pod_is_shown_as_blocking_if_it_may_block_budgets() {
 
 #[test]
 fn a_pod_that_takes_over_is_not_said_to_lack_a_share() {
-    let is_just_ready = |preset: &str, lost_pods: &str| {
-        let status =
-            PodStatus { ready: true, preset: preset.into(), lost_pods: lost_pods.into(), ..PodStatus::default() };
-        super::condition(&status) == "is ready"
-    };
-    assert!(is_just_ready("whole_limit", "failover"));
-    assert!(!is_just_ready("whole_limit", "keep"));
-    assert!(!is_just_ready("", "failover"));
+    let condition = |takes_over| super::condition(&PodStatus { ready: true, takes_over, ..PodStatus::default() });
+    assert_eq!(condition(true), "is ready");
+    assert_ne!(condition(false), "is ready");
 }
 
 #[test]
@@ -194,7 +189,7 @@ fn per_pod_figures_are_labelled() {
     let gone = Peer { gone_from_unix_ms: Some(5), ..Peer::default() };
     let lines = show(&PodStatus {
         peers: vec![Peer::default(), Peer::default(), gone],
-        callers: vec![CallersStatus { each: "team".into(), total: asked, busiest, busiest_period_ms: None }],
+        callers: vec![CallersStatus { each: "team".into(), total: asked, busiest, busiest_period_ms: 0 }],
         limits: vec![Limit { classes: vec![Class::default()], ..Limit::default() }],
         ..PodStatus::default()
     });
@@ -233,13 +228,13 @@ fn status_lists_busiest_callers() {
         each: "user".into(),
         total: asked(1_204, 90_000, 73),
         busiest: vec![alice],
-        busiest_period_ms: None,
+        busiest_period_ms: 0,
     };
     let lines = show(&PodStatus { callers: vec![users], ..PodStatus::default() });
     assert!(
         lines.ends_with(
             "\nper user: 1,204 requests, 90,000 tokens, 73 rejected since this pod started\n  \
-             alice: 31 requests, 20,000 tokens, 12 rejected in the last 10 to 20 minutes"
+             alice: 31 requests, 20,000 tokens, 12 rejected since 00:00 UTC"
         ),
         "{lines}"
     );
@@ -285,7 +280,7 @@ fn bucket_starts_with_the_configured_amount_and_never_resets() {
             unit: "input_tokens".into(),
             refill: Some(100_000),
             limit: 84_840,
-            remaining: Some(84_840 - used - margin_unreachable),
+            remaining: 84_840 - used - margin_unreachable,
             resets_in_ms: 8_000,
             window_ms,
             used,

@@ -30,7 +30,7 @@ pub(super) fn failed_turns() -> (&'static str, String) {
     (HEADER, lines)
 }
 
-/// A Bedrock account that has 60% of the configured amount, with the present reaction to 429s and with that of 0.5.0.
+/// A Bedrock account that has 60% of the configured amount, with the present reaction to 429s and with a long pause after each.
 pub(super) fn smaller_account() -> (&'static str, String) {
     const HEADER: &str = "\
 | clients and gateway | no limiter: served | failed, % | 429s, % | long pause: served | failed, % | 429s, % | quotum: served | failed, % | 429s, % |

@@ -52,7 +52,7 @@ pub(super) struct Setup {
     /// The provider's real limit, in percent of the configured one.
     pub(super) account: u64,
     pub(super) routing: Routing,
-    /// Whether pods react to every 429 as to that of a small request, as 0.5.0 does.
+    /// Whether pods react to every 429 as to that of a small request.
     pub(super) ignores_holds: bool,
 }
 
