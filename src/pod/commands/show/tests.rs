@@ -62,6 +62,7 @@ fn status_shows_peers_and_usage() {
         limit: 100_000,
         vested: 100_000,
         used: 73_999,
+        remaining: 26_001,
         resets_in_ms: 12_175,
         ..QuotaStatus::default()
     };
@@ -86,7 +87,8 @@ fn status_shows_peers_and_usage() {
          shares its limits with pod-b (10.0.0.2:7946)\n\
          \n\
          gpt-4o: 12 requests rejected by this pod\n  \
-         73% of 100,000 tokens used, resets in 12 s (100000 tokens per 60s)\n  \
+         73% of 100,000 tokens used, resets in 12 s (100000 tokens per 60s)\n    \
+         73,999 used by all pods, 26,001 left\n  \
          pod-b has another limit: 5 tokens per 60s. Give all pods the same configuration."
     );
 }
