@@ -16,7 +16,7 @@ use quotum::{Builder, EnvError, Preset};
 /// The arguments of `join()`.
 #[derive(Debug, Default)]
 pub(crate) struct JoinArguments {
-    /// An argument of `Limiter()`.
+    /// An argument of `Limiter()`, or the value in LiteLLM's config.
     pub(crate) preset: Option<String>,
     pub(crate) seeds: Option<Vec<String>>,
     pub(crate) listen: Option<String>,

@@ -78,13 +78,29 @@ def test_included_files_and_variables_are_read(check, tmp_path, monkeypatch):
     assert check(text)[0] == 1
 
 
-@pytest.mark.parametrize(
-    "setting", ["preset: whole_limit", "quotum: { preset: whole_limit }", "litellm_settings: { preset: whole_limit }"]
-)
-def test_a_preset_in_the_file_is_reported(check, setting):
+@pytest.mark.parametrize("setting", ["preset: never_exceed", "quotum: { preset: never_exceed }"])
+def test_a_preset_in_the_file_applies_unless_the_variable_is_set(check, setting, monkeypatch):
     code, output = check(f"{setting}\nmodel_list: []")
-    assert code == 0
-    assert "Set the variable QUOTUM_PRESET=whole_limit" in output
+    assert (code, output.splitlines()[1:]) == (0, [])
+
+    monkeypatch.setenv("QUOTUM_PRESET", "whole_limit")
+    assert "The variable QUOTUM_PRESET overrides it" in check(f"{setting}\nmodel_list: []")[1]
+
+
+@pytest.mark.parametrize(
+    ("setting", "expected_code", "expected"),
+    [
+        ("litellm_settings: { preset: never_exceed }", 0, "Move it to the top level"),
+        ("preset: never", 1, "`never` is not one of: whole_limit, never_exceed"),
+        ("preset: os.environ/SECRET", 1, "`os.environ/SECRET` is not one of"),
+        ("preset: never_exceed\nquotum: { preset: never_exceed }", 1, "Remove one of the two"),
+    ],
+)
+def test_a_preset_that_cannot_apply_is_reported(check, setting, expected_code, expected, monkeypatch):
+    monkeypatch.setenv("SECRET", "sk-secret")
+    code, output = check(f"{setting}\nmodel_list: []")
+    assert code == expected_code
+    assert expected in output
 
 
 def test_the_files_own_variables_apply(tmp_path):

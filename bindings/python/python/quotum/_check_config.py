@@ -43,11 +43,16 @@ def check(path: Path) -> Findings:
     # These imports come late, because they read the variables. LiteLLM would also download its prices.
     os.environ["LITELLM_LOCAL_MODEL_COST_MAP"] = "True"
     from . import _preset
-    from .litellm import handler
+    from ._quotum import Pod
 
-    findings = Findings(warnings=_preset.warnings(config, handler.pod.preset))
-    if handler.pod.preset is None and not findings.warnings:
-        findings.warnings.append(handler.pod.PRESET_SUGGESTION)
+    try:
+        preset = Pod(preset=_preset.of_file(config)).preset
+    except ValueError as error:
+        raise ValueError(_without_secrets(str(error), references)) from None
+
+    findings = Findings(warnings=_preset.warnings(config, preset))
+    if preset is None and not findings.warnings:
+        findings.warnings.append(Pod.PRESET_SUGGESTION)
     _check_deployments(config, findings)
 
     findings.problems = [_without_secrets(problem, references) for problem in findings.problems]

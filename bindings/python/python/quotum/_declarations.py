@@ -104,10 +104,11 @@ class Declarations:
         new = [one for name, one in changed.items() if _amounts(one) != _amounts(self.valid.get(name, {}))]
         if new:
             listed = "".join(f"\n  {models[one['id']]!r} (deployment {one['id']!r}): {_amounts(one)}" for one in new)
+            scope = "on this pod, which has no QUOTUM_SEEDS" if self._pod.is_alone else "across all pods"
             if self._pod.is_dry_run:
-                _log.warning("In this dry run, quotum counts these limits across all pods, but enforces none:%s", listed)
+                _log.warning("In this dry run, quotum counts these limits %s, but enforces none:%s", scope, listed)
             else:
-                _log.warning("quotum now enforces these limits across all pods. By default, LiteLLM alone does not:%s", listed)
+                _log.warning("quotum now enforces these limits %s. By default, LiteLLM alone does not:%s", scope, listed)
         self.valid = self.valid | changed
         self.problems = {name: problem for name, problem in self.problems.items() if name not in models} | problems
 

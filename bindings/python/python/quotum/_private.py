@@ -562,7 +562,7 @@ parallel_counter = _Question(
 
 # The content of the server's config file.
 server_config: _Question[Mapping[str, Any]] = _Question(
-    "a preset in LiteLLM's config is not reported",
+    "a preset in LiteLLM's config is not applied",
     dict,
     lambda: sys.modules["litellm.proxy.proxy_server"].proxy_config.get_config_state(),
 )

@@ -34,7 +34,7 @@ import litellm
 import openai.resources  # noqa: F401
 from litellm.integrations.custom_logger import CustomLogger
 
-from . import _callers, _caller_limits, _calls, _candidates, _declarations, _free_calls, _in_flight, _late, _middleware, _notices, _parallel, _payment, _private, _refusals, _reports, _request_body, _routers, _settlement, _shared_upstreams, _shutdown, _sizing, _stream_failures, _stream_finalizer, _stream_watch, _sync, _unreserved, _waiting, _watch, _websocket
+from . import _callers, _caller_limits, _calls, _candidates, _declarations, _free_calls, _in_flight, _late, _middleware, _notices, _parallel, _payment, _preset, _private, _refusals, _reports, _request_body, _routers, _settlement, _shared_upstreams, _shutdown, _sizing, _stream_failures, _stream_finalizer, _stream_watch, _sync, _unreserved, _waiting, _watch, _websocket
 from ._candidates import id_of as _id, order_of as _order
 from ._refusals import refusal as _refusal
 from ._denied import Denied
@@ -85,7 +85,8 @@ class Callback(CustomLogger):
         overruns = os.environ.get("QUOTUM_OVERRUNS")
         if overruns and overruns not in ("repay", "prevent"):
             raise ValueError(f"QUOTUM_OVERRUNS: {overruns!r} is not valid. Use `repay` to reserve a request's expected usage in its caller's token limits, or `prevent` to reserve its upper bound.")
-        self.pod = Pod(repays_overruns=overruns == "repay" if overruns else None)
+        preset = _preset.of_file(_private.server_config()) if _routers.server() is not None else None
+        self.pod = Pod(repays_overruns=overruns == "repay" if overruns else None, preset=preset)
         # Of each deployment: what is declared of it.
         self._limits: dict[str, tuple[Any, ...]] = {}
         self._declared = _declarations.Declarations(self.pod)
@@ -119,7 +120,6 @@ class Callback(CustomLogger):
         # The server loads callbacks in each worker's own event loop, after the fork.
         # Its collector serves no requests, and must not take a pod's share from the container that does.
         if asyncio._get_running_loop() is not None and _routers.server() is not None and not _private.is_collector():
-            _notices.ignored_preset(_private.server_config(), self.pod.preset)
             _private.end_in_order()
             _shutdown.end_waiting_at_sigterm()
             self._watcher.start_in_loop()
@@ -147,6 +147,7 @@ class Callback(CustomLogger):
         if deployments and not self._has_seen_models:
             self._has_seen_models = True
             if _routers.server() is not None:
+                _notices.ignored_preset(_private.server_config(), self.pod.preset)
                 self._last_filter.move_last()
                 _private.try_all(_private.router())
         if any(map(_private.counts_twice, _private.routers())):

@@ -57,11 +57,12 @@ impl Pod {
     const PRESET_SUGGESTION: &'static str = quotum::pod::preset::SUGGESTION;
 
     /// Reads settings from the environment. Starts no background work. `repays_overruns` applies to the whole pod while
-    /// this worker runs its limiter. Its default is the preset's, or else true.
+    /// this worker runs its limiter. Its default is the preset's, or else true. `preset` overrides `QUOTUM_PRESET`.
     #[new]
-    #[pyo3(signature = (repays_overruns = None))]
-    fn new(repays_overruns: Option<bool>) -> PyResult<Self> {
-        let mut settings = Settings::read(&JoinArguments::default()).map_err(PyValueError::new_err)?;
+    #[pyo3(signature = (repays_overruns = None, preset = None))]
+    fn new(repays_overruns: Option<bool>, preset: Option<String>) -> PyResult<Self> {
+        let arguments = JoinArguments { preset, ..JoinArguments::default() };
+        let mut settings = Settings::read(&arguments).map_err(PyValueError::new_err)?;
         settings.overruns = Some(match repays_overruns {
             Some(true) => Overruns::Repay,
             Some(false) => Overruns::Prevent,
@@ -80,7 +81,13 @@ impl Pod {
         self.shared.settings.is_dry_run
     }
 
-    /// The name of the preset, if `QUOTUM_PRESET` is set.
+    /// Whether the pod has no seeds, and so shares its limits with no other.
+    #[getter]
+    fn is_alone(&self) -> bool {
+        self.shared.settings.is_alone()
+    }
+
+    /// The name of the preset, if one is set.
     #[getter]
     fn preset(&self) -> Option<&'static str> {
         self.shared.settings.preset.map(quotum::Preset::name)

@@ -106,7 +106,7 @@ def test_the_status_and_the_log_name_the_dry_run_the_models_and_an_ignored_prese
 
     log = fleet.pods[0].log.read_text()
     assert "This is a dry run" in log
-    assert "Set the variable QUOTUM_PRESET=never_exceed" in log
+    assert "The variable QUOTUM_PRESET overrides it" in log
 
 
 def test_the_metrics_count_what_clients_and_the_upstream_saw(fleet):
