@@ -124,8 +124,8 @@ pub fn parse(text: &str, name: &str, env: Environment<'_>, flags: &Flags) -> Res
 pub struct Checked {
     /// How many deployments it has.
     pub deployments: usize,
-    /// Summary lines: one per deployment (model, URL, provider, limits), then suggested `provider` settings and proxy
-    /// use.
+    /// Summary lines: one per deployment (model, URL, provider, limits), then inferred and suggested `provider` settings,
+    /// and proxy use.
     pub understood: Vec<String>,
     /// Warnings, including the settings that could not be checked.
     pub remarks: Vec<String>,
@@ -134,7 +134,8 @@ pub struct Checked {
 fn checked(config: Config) -> Checked {
     let understood = config.deployments.iter().map(|deployment| describe::describe_deployment(deployment));
     let missing = profile::missing(config.deployments.iter().map(|deployment| &**deployment));
-    let understood = understood.chain(missing).collect();
+    let inferred = profile::inferred(config.deployments.iter().map(|deployment| &**deployment));
+    let understood = understood.chain(inferred).chain(missing).collect();
 
     let egress = config.proxy.network.describe(config.deployments.iter().map(|deployment| &deployment.upstream));
     let records = config.proxy.usage_log.iter().map(|target| format!("  usage records are written to {target}"));

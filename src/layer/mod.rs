@@ -101,6 +101,7 @@ pub mod parts {
     pub use super::price::rates::{Part, Price, Rate};
     pub use super::price::spend::{BudgetPayer, Spend};
     pub use super::provider::accounting::{Counted, Counting};
+    pub use super::provider::inferred::{Inferred, WrittenCounting};
     pub use super::provider::limit_headers::LimitFormat;
     #[cfg(feature = "server")]
     pub(crate) use super::provider::model_ids;

@@ -87,6 +87,9 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
     for remark in config.remarks.iter().chain(&hints) {
         tracing::warn!(event = "config_remark", "{}", remark.trim_start());
     }
+    for line in crate::config::model::profile::inferred(config.deployments.iter().map(|deployment| &**deployment)) {
+        tracing::info!(event = "counting_inferred", "{}", line.trim_start());
+    }
     if config.preset.is_none() {
         crate::pod::preset::log_suggestion();
     }

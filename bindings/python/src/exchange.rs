@@ -43,16 +43,17 @@ pub(crate) struct Gate {
 
 #[pymethods]
 impl Gate {
-    /// Reserves for a request to an endpoint. `model` is used if the body names none.
+    /// Reserves for a request to an endpoint at this host. `model` is used if the body names none.
     fn reserve(
         &self,
         py: Python<'_>,
+        host: String,
         endpoint: &str,
         content_type: &str,
         body: &[u8],
         model: Option<&str>,
     ) -> PyResult<Exchange> {
-        let mut reserving = self.reserving(endpoint, content_type, body, model)?;
+        let mut reserving = self.reserving(host, endpoint, content_type, body, model)?;
         match background::poll_once(py, &mut reserving)? {
             Poll::Ready(exchange) => exchange,
             Poll::Pending => background::wait(py, reserving)?,
@@ -63,12 +64,13 @@ impl Gate {
     fn reserve_async<'py>(
         &self,
         py: Python<'py>,
+        host: String,
         endpoint: &str,
         content_type: &str,
         body: &[u8],
         model: Option<&str>,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let mut reserving = self.reserving(endpoint, content_type, body, model)?;
+        let mut reserving = self.reserving(host, endpoint, content_type, body, model)?;
         match background::poll_once(py, &mut reserving)? {
             Poll::Ready(exchange) => background::ready(py, exchange),
             Poll::Pending => background::awaitable(py, reserving),
@@ -78,7 +80,14 @@ impl Gate {
 
 impl Gate {
     /// Parses a request, and returns a future that counts its prompt and reserves for it.
-    fn reserving(&self, endpoint: &str, content_type: &str, body: &[u8], model: Option<&str>) -> PyResult<Reserving> {
+    fn reserving(
+        &self,
+        host: String,
+        endpoint: &str,
+        content_type: &str,
+        body: &[u8],
+        model: Option<&str>,
+    ) -> PyResult<Reserving> {
         // If the body names no model, use the given one, or else the deployment's id.
         let model = model.or(self.deployment.as_deref()).map(|model| serde_json::Value::from(model).to_string());
         let body = parts::with_unset(&Bytes::copy_from_slice(body), model.iter().map(|model| ("model", &**model)));
@@ -107,7 +116,8 @@ impl Gate {
         Ok(Box::pin(async move {
             let prompts = Prompts::count(&dialect, (&call, prompt), [tokenizer]).await;
             let request = Request { prompts, cap: call.cap, choices: call.choices, class, waits, ..Request::default() };
-            let estimate = Estimate { deployment, reserve, tokenizer, request, provider, model: call.model.clone() };
+            let estimate =
+                Estimate { deployment, reserve, tokenizer, request, provider, model: call.model.clone(), host };
 
             let (until, reservation, slot, feedback) = match metering {
                 Metering::Local(limiter, deployments) => {

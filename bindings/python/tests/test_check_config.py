@@ -1,6 +1,7 @@
 """`python -m quotum check-config`, which stops a rollout of a LiteLLM config that the callback would reject."""
 
 import os
+import re
 import subprocess
 import sys
 
@@ -101,6 +102,30 @@ def test_a_preset_that_cannot_apply_is_reported(check, setting, expected_code, e
     code, output = check(f"{setting}\nmodel_list: []")
     assert code == expected_code
     assert expected in output
+
+
+@pytest.mark.parametrize(
+    ("params", "variables", "expected"),
+    [
+        ("model: anthropic/claude-sonnet-4-5, tpm: 900", {}, "anthropic"),
+        ("model: claude-sonnet-4-5, tpm: 900", {}, "anthropic"),
+        ("model: groq/llama-3.3-70b-versatile, tpd: 900", {}, "groq"),
+        ("model: bedrock/us.anthropic.claude-sonnet-4-5-20250929-v1:0, tpm: 900", {}, "bedrock"),
+        ("model: openai/m, api_base: 'https://api.groq.com/openai/v1', tpm: 900", {}, "groq"),
+        ("model: anthropic/claude-sonnet-4-5, api_base: 'http://gateway', tpm: 900", {}, None),
+        ("model: anthropic/claude-sonnet-4-5, api_base: 'http://[', tpm: 900", {}, None),
+        ("model: anthropic/claude-sonnet-4-5, tpm: 900", {"ANTHROPIC_API_BASE": "http://gateway"}, None),
+        ("model: anthropic/claude-sonnet-4-5, rpm: 9", {}, None),
+        ("model: vertex_ai/claude-sonnet-4-5, tpm: 900", {}, None),
+        ("model: gpt-4o, tpm: 900", {}, None),
+    ],
+)
+def test_inferred_counting_is_reported(check, params, variables, expected, monkeypatch):
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    code, output = check(f"model_list: [{{ model_name: m, litellm_params: {{ {params} }} }}]")
+    assert code == 0
+    assert re.findall(r"tokens count as at (\w+)", output) == ([expected] if expected else [])
 
 
 def test_the_files_own_variables_apply(tmp_path):

@@ -70,6 +70,24 @@ def test_anthropics_cached_tokens_do_not_count(new_limiter):
 
 
 @pytest.mark.parametrize(
+    ("base_url", "provider", "expected"),
+    [
+        ("https://api.anthropic.com", {}, 110),
+        ("https://api.anthropic.com", {"provider": "none"}, 510),
+        ("https://own.invalid", {}, 510),
+    ],
+)
+def test_counting_is_inferred_from_the_clients_host(new_limiter, base_url, provider, expected):
+    usage = {"input_tokens": 100, "cache_read_input_tokens": 400, "output_tokens": 10}
+    limiter = new_limiter({"tpm": 100_000, **provider}, wait=0)
+    client = client_of(lambda _: httpx2.Response(200, json={"content": [], "usage": usage}), anthropic.Anthropic)
+
+    in_a_window_with(5.0)
+    limiter.wrap(client.with_options(base_url=base_url)).messages.create(**ASK)
+    assert [standing.used for standing in limiter.standings("gpt-4o")] == [expected]
+
+
+@pytest.mark.parametrize(
     ("provider", "wait", "seconds", "sent"),
     [({"provider": "openai"}, 5, 50, 1), ({"provider": "openai"}, None, 200, 1), ({}, 5, 50, 2)],
 )

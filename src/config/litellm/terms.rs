@@ -77,7 +77,7 @@ impl<'a> Reader<'a> {
             counting,
             is_output_weight_assumed,
             provider: terms.profile(),
-            names_provider: terms.names_provider(),
+            written_counting: terms.written_counting(),
             ..known
         }
     }

@@ -13,7 +13,7 @@ use super::access::Access;
 use super::network::UpstreamTls;
 use super::scalar::Secret;
 use crate::layer::admission::choose::{BURST_WAIT, WAIT};
-use crate::layer::parts::{Counting, Profile, is_paired_bucket};
+use crate::layer::parts::{Counting, Inferred, Profile, WrittenCounting, is_paired_bucket};
 use crate::layer::{Reserve, Tokenizer, Unreported};
 use crate::ledger::LimitId;
 use crate::{Mode, Portion, Quota};
@@ -64,8 +64,9 @@ pub struct Deployment {
     pub is_output_weight_assumed: bool,
     /// The provider profile, which describes how the provider counts tokens.
     pub provider: &'static Profile,
-    /// Whether `provider` is written, even as `none`.
-    pub(crate) names_provider: bool,
+    pub(crate) written_counting: WrittenCounting,
+    /// How tokens are counted if that is inferred from the upstream's host. It is set once all files have been read.
+    pub(crate) inferred: Option<Inferred>,
     /// Whether to add `stream_options` to request usage in streams. This stops if the upstream rejects the option.
     pub stream_options: bool,
     /// The routing weight: how often it is tried first among deployments with the same model and order.
@@ -108,7 +109,8 @@ impl Deployment {
             counting: Counting::default(),
             is_output_weight_assumed: false,
             provider: Profile::none(),
-            names_provider: false,
+            written_counting: WrittenCounting::default(),
+            inferred: None,
             stream_options: true,
             weight: 1,
             order: 1,
@@ -121,6 +123,14 @@ impl Deployment {
     pub(crate) fn charged_model<'a>(&'a self, requested: &'a str) -> Cow<'a, str> {
         let of_pattern = self.access.wildcard.as_ref().and_then(|wildcard| wildcard.canonical(requested));
         of_pattern.map_or_else(|| self.access.alias_of.as_deref().unwrap_or(requested).into(), Cow::from)
+    }
+
+    /// Infers how its tokens are counted from the upstream's host.
+    pub(in crate::config) fn infer_counting(&mut self) {
+        let host = self.upstream.host().unwrap_or_default();
+        let model = self.upstream_model.as_deref().unwrap_or(&self.model);
+        let models = self.dollars.names.iter().map(String::as_str).chain([model]);
+        self.inferred = Inferred::at(host, self.written_counting, models, self.quotas.iter().copied());
     }
 
     /// Returns whether it has a rate limit, a limit on parallel requests or a budget.

@@ -1,55 +1,58 @@
-//! Suggestions in `check-config` for deployments that should set `provider`, based on their upstream host.
+//! What `check-config` and the startup log say about the provider at a deployment's upstream host.
 //!
-//! Invariant: nothing is suggested for a deployment that already configures how tokens are counted.
+//! Invariant: nothing is suggested for a deployment whose counting is written or inferred.
 
 use std::collections::BTreeMap;
 
 use super::deployment::Deployment;
 use crate::Quota;
-use crate::layer::parts::{Counted, Counting, Profile};
+use crate::layer::parts::{Counting, Profile, WrittenCounting};
 
-/// Maximum number of deployments listed in one suggestion.
+/// Maximum number of deployments listed in one line.
 const MAX_LISTED: usize = 3;
 
 /// Returns the profile that matches the upstream's host, if the deployment has limits and leaves its counting unset.
 fn matching_profile(deployment: &Deployment) -> Option<&'static Profile> {
-    let host = deployment.upstream.host()?.to_ascii_lowercase();
-
-    let counts_by_itself =
-        deployment.names_provider || deployment.counting != Counting::default() || deployment.cached_input.is_some();
+    let is_counted = deployment.written_counting != WrittenCounting::default() || deployment.inferred.is_some();
     let is_limited = deployment.quotas.iter().any(|quota| quota.amount() < Quota::MAX_AMOUNT);
-    if !is_limited || counts_by_itself {
+    if !is_limited || is_counted {
         return None;
     }
 
-    Profile::all().iter().find(|profile| profile.hosts.iter().any(|known| host_matches(&host, known)))
-}
-
-/// Returns whether `host` equals `known`, is a subdomain of it, or has it as its first label.
-fn host_matches(host: &str, known: &str) -> bool {
-    let rest = host.strip_suffix(known);
-    rest.is_some_and(|rest| rest.is_empty() || rest.ends_with('.')) || host.split('.').next() == Some(known)
+    Profile::at_host(deployment.upstream.host()?)
 }
 
 /// Describes the effects of a profile.
 fn describe_effects(profile: &Profile, output: u64) -> String {
-    let counts = match profile.counting.counted {
-        Counted::Used => None,
-        Counted::Held => Some("max_tokens is reserved until the request ends"),
-        Counted::Asked => Some("a request is charged its prompt plus max_tokens, regardless of actual usage"),
-        Counted::Larger => {
-            Some("a request is charged the larger of its prompt and max_tokens, regardless of actual usage")
-        }
-    };
-
     let refills = profile.refills.then_some("limits without a `kind` refill continuously");
     let cached = profile.cached_input.map(|_| "tokens read from the cache are free");
-    let output = (output > 1).then(|| format!("output tokens count {output}x"));
     let paired =
         profile.pairs_buckets().then_some("per-minute limits without a `kind` are also enforced as token buckets");
 
-    let effects = [refills, paired, counts, cached].into_iter().flatten().map(str::to_owned);
-    effects.chain(output).collect::<Vec<_>>().join("; ")
+    let effects = [refills, paired, cached].into_iter().flatten().map(str::to_owned);
+    effects.chain(Counting { output, ..profile.counting }.describe()).collect::<Vec<_>>().join("; ")
+}
+
+/// Lists the first few ids.
+fn list(ids: &[&str]) -> String {
+    let more = ids.len().saturating_sub(MAX_LISTED);
+    let more = if more > 0 { format!(" and {more} more") } else { String::new() };
+    format!("{}{more}", ids[..ids.len().min(MAX_LISTED)].join(", "))
+}
+
+/// Returns one line for each way of counting that has been inferred.
+pub(crate) fn inferred<'a>(deployments: impl Iterator<Item = &'a Deployment>) -> Vec<String> {
+    let mut groups: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    for deployment in deployments {
+        if let Some(inferred) = deployment.inferred {
+            groups.entry(inferred.to_string()).or_default().push(&deployment.id);
+        }
+    }
+
+    let line = |(counting, ids): (String, Vec<&str>)| {
+        format!("  at {}, {counting}. If the limit is your own cap, set `provider: none`", list(&ids))
+    };
+    groups.into_iter().map(line).collect()
 }
 
 /// Returns one suggestion for each profile that matches deployments without a `provider`.
@@ -67,16 +70,14 @@ pub(crate) fn missing<'a>(deployments: impl Iterator<Item = &'a Deployment>) -> 
     }
 
     let lines = missing.into_iter().map(|((is_litellms, name, output), (profile, ids))| {
-        let more = ids.len().saturating_sub(MAX_LISTED);
-        let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-        let ids = ids[..ids.len().min(MAX_LISTED)].join(", ");
+        let ids = list(&ids);
         let field = if is_litellms {
             format!("model_info: {{ quotum: {{ provider: {name} }} }}")
         } else {
             format!("provider: {name}")
         };
         format!(
-            "  hint: set `{field}` on {ids}{more} to count usage as the provider does: {}",
+            "  hint: set `{field}` on {ids} to count usage as the provider does: {}",
             describe_effects(profile, output)
         )
     });

@@ -172,7 +172,7 @@ fn deployment(section: &mut Section<'_, '_>, mut written: file::Deployment) -> O
     read_connection(section, &mut written, &mut deployment, upstream.as_ref());
 
     let profiles = Profile::all().each_ref().map(|profile| (profile.name, profile));
-    deployment.names_provider = written.provider.is_some();
+    deployment.written_counting.has_provider = written.provider.is_some();
     deployment.provider = section.choice("provider", written.provider.take(), &profiles);
     let paired_buckets = read_limits(section, &mut written, &mut deployment);
     read_policy(section, &mut written, &mut deployment);
@@ -354,6 +354,7 @@ fn read_weights(
     deployment: &mut Deployment,
     model: Option<&str>,
 ) {
+    deployment.written_counting.has_cached_weight = written.cached_input.is_some();
     deployment.cached_input = deployment.provider.cached_input;
     if let Some(Spanned { value, referenced, .. }) = written.cached_input {
         deployment.cached_input = Portion::new(value).ok();
@@ -368,6 +369,7 @@ fn read_weights(
     }
 
     let output = section.integer("weights.output", written.output, 1..=1_000_000);
+    deployment.written_counting.output_weight = output;
     let names =
         deployment.dollars.names.iter().map(String::as_str).chain(deployment.upstream_model.as_deref().or(model));
     let output = output.or_else(|| deployment.provider.output_weight(names));

@@ -86,6 +86,7 @@ pub(in crate::config) fn check(
 
     for deployment in &mut deployments {
         deployment.reserve = deployment.written_reserve.take().unwrap_or(Reserve::default_for(preset));
+        deployment.infer_counting();
     }
     weights.extend(litellm.weights);
     slots::share(&mut check, &mut deployments);

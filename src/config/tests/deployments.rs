@@ -264,7 +264,8 @@ fn provider_supplies_defaults() {
     let usual = deployment("");
     let own = deployment(weights);
     let counting = Counting { counted: usual.counting.counted, ..own.counting };
-    let same = Deployment { provider: usual.provider, names_provider: false, counting, ..(*own).clone() };
+    let same =
+        Deployment { provider: usual.provider, written_counting: usual.written_counting, counting, ..(*own).clone() };
     assert_eq!(same, *usual);
     assert!(problems(&one_deployment("    provider: acme\n")).contains("`acme` is not one of: none, openai, azure,"));
 }
@@ -283,11 +284,22 @@ fn check_config_suggests_a_provider() {
         "{message}"
     );
     assert!(missing("https://acme.openai.azure.com/openai", "").contains("provider: azure`"));
-    assert!(missing("https://bedrock-runtime.eu-west-1.amazonaws.com", "").contains("output tokens count 5x"));
+    assert_eq!(missing("https://bedrock-runtime.eu-west-1.amazonaws.com", ""), "");
     for silent in ["https://api.openai.com.example.invalid", "https://myapi.openai.com", "http://127.0.0.1:1"] {
         assert_eq!(missing(silent, ""), "", "{silent}");
     }
     assert_eq!(missing("https://api.anthropic.com", "    provider: anthropic\n"), "");
+}
+
+#[test]
+fn inferred_counting_is_reported_and_leaves_the_window() {
+    let read_at = |at: &str| read(&one_deployment("").replace("http://127.0.0.1:1", at)).unwrap();
+    let report = |at: &str| profile::inferred(read_at(at).deployments.iter().map(|deployment| &**deployment)).concat();
+
+    let bedrock = report("https://bedrock-runtime.eu-west-1.amazonaws.com");
+    assert!(bedrock.contains("at a, tokens count as at bedrock") && bedrock.contains("count 5x"), "{bedrock}");
+    assert_eq!(report("https://api.openai.com"), "");
+    assert_eq!(read_at("https://api.anthropic.com").deployments[0].quotas[0].kind(), WindowKind::Fixed);
 }
 
 #[test]

@@ -9,6 +9,7 @@ use crate::layer::estimate::meter::{Meter, Metering};
 use crate::layer::estimate::prompt_bound::Prompts;
 use crate::layer::poll_queue::{PollQueue, PollQueues};
 use crate::layer::provider::accounting::Counting;
+use crate::layer::provider::inferred::Inferred;
 use crate::layer::provider::profile::Profile;
 use crate::{Claim, Handle, Mode};
 
@@ -21,6 +22,8 @@ pub struct Settings<'a> {
     pub model: &'a str,
     pub burst_wait: Duration,
     pub profile: &'static Profile,
+    /// Replaces `counting`, and the weight of cached tokens, in the deployment's own limits.
+    pub inferred: Option<Inferred>,
 }
 
 /// One deployment, ready to admit requests.
@@ -57,10 +60,11 @@ impl Deployment {
         previous: Option<&Self>,
         refunds_cached_input: bool,
     ) -> Self {
-        let Settings { metering, counting, model, burst_wait, profile } = settings;
+        let Settings { metering, counting, model, burst_wait, profile, inferred } = settings;
         let meter = Meter::of(&handle, metering)
             .counting(counting)
             .at_provider(profile)
+            .inferring(inferred)
             .refunding_cached_input(refunds_cached_input)
             .of_model(model);
         let meter = Arc::new(meter.after(previous.map(|previous| &*previous.meter)));

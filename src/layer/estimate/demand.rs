@@ -95,7 +95,7 @@ impl Demand {
         let mut counts_cap = false;
         for meter in deployments {
             counted_text = counted_text.max(prompts.counted_text(meter.model_tokenizer()));
-            caching = Some(caching.unwrap_or(Caching::Automatic).min(meter.caching()));
+            caching = Some(caching.unwrap_or(Caching::Automatic).min(meter.caching(&meter.callers_terms())));
             may_reason = may_reason.max(Some(meter.may_reason));
             // `on_arrival` returns `None` for a provider that counts actual usage, whatever its arguments are.
             counts_cap |= meter.counts().on_arrival(0, 0).is_some();

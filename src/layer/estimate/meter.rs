@@ -20,6 +20,7 @@ use crate::layer::dialect::prompt_size::{FIRST_DENSITIES, Sizes};
 use crate::layer::dialect::{Call, ImageTokens, Prompt};
 use crate::layer::price::list::cannot_reason;
 use crate::layer::provider::accounting::Counting;
+use crate::layer::provider::inferred::Inferred;
 use crate::layer::provider::profile::Profile;
 use crate::layer::tokenizer::Tokenizer;
 use crate::layer::tuning::{FIRST_OUTPUT, FIRST_OUTPUT_DIVISOR, SMALL_REQUEST_DIVISOR};
@@ -125,6 +126,8 @@ impl Metering {
 #[derive(Debug)]
 pub struct Meter {
     metering: Metering,
+    /// The weight of a cached prompt token in callers' limits, which an inferred provider does not change.
+    callers_cached_input: Option<Portion>,
     counting: Counting,
     /// Whether the provider also holds `max_tokens` in its input limits.
     holds_input: bool,
@@ -165,6 +168,7 @@ impl Meter {
     fn with_limits(metering: Metering, limits: Limits) -> Self {
         let meter = Self {
             metering,
+            callers_cached_input: metering.cached_input,
             counting: Counting::default(),
             holds_input: false,
             refunds_cached_input: false,
@@ -244,6 +248,13 @@ impl Meter {
         }
     }
 
+    /// Counts the deployment's tokens as an inferred provider does, if there is one.
+    pub(in crate::layer) fn inferring(self, inferred: Option<Inferred>) -> Self {
+        let Some(Inferred { profile, counting, cached_input }) = inferred else { return self };
+        let metering = Metering { cached_input: cached_input.or(self.metering.cached_input), ..self.metering };
+        Self { metering, counting, ..self.at_provider(profile) }
+    }
+
     /// Sets whether the provider holds `max_tokens` in its input limits.
     fn holding_input(self, holds_input: bool) -> Self {
         Self { holds_input, ..self }
@@ -285,6 +296,11 @@ impl Meter {
     /// Returns how requests are metered.
     pub(in crate::layer) const fn terms(&self) -> &Metering {
         &self.metering
+    }
+
+    /// Returns how requests are metered in their callers' limits.
+    pub(in crate::layer) const fn callers_terms(&self) -> Metering {
+        Metering { cached_input: self.callers_cached_input, ..self.metering }
     }
 
     /// Returns the provider's accounting rules.
@@ -347,12 +363,12 @@ impl Meter {
 
     pub(in crate::layer) fn parts(&self, prompts: &Prompts) -> PromptParts {
         let counted_text = prompts.counted_text(self.metering.tokenizer);
-        prompts.parts(&self.sizes(prompts), counted_text, self.caching())
+        prompts.parts(&self.sizes(prompts), counted_text, self.caching(&self.metering))
     }
 
-    /// Returns when this deployment counts less for a prompt that repeats an earlier one.
-    pub(super) fn caching(&self) -> Caching {
-        if !self.metering.has_cache_discount() {
+    /// Returns when a prompt that repeats an earlier one counts less under these terms, the deployment's or its callers'.
+    pub(super) fn caching(&self, terms: &Metering) -> Caching {
+        if !terms.has_cache_discount() {
             Caching::NoDiscount
         } else if self.needs_cache_markers {
             Caching::WithMarkers

@@ -118,6 +118,7 @@ impl Deployment {
             model,
             burst_wait: burst_wait.unwrap_or_default(),
             profile,
+            inferred: None,
         };
 
         let mut limits = deployment::Deployment::new(handle, settings, None);

@@ -34,6 +34,20 @@ impl Default for Counting {
 }
 
 impl Counting {
+    /// Describes each way in which this differs from counting the actual usage.
+    pub(crate) fn describe(self) -> Vec<String> {
+        let counted = match self.counted {
+            Counted::Used => None,
+            Counted::Held => Some("max_tokens is reserved until the request ends"),
+            Counted::Asked => Some("a request is charged its prompt plus max_tokens, regardless of actual usage"),
+            Counted::Larger => {
+                Some("a request is charged the larger of its prompt and max_tokens, regardless of actual usage")
+            }
+        };
+        let output = (self.output > 1).then(|| format!("output tokens count {}x", self.output));
+        counted.map(str::to_owned).into_iter().chain(output).collect()
+    }
+
     /// Returns the claim for a prompt and an output, with the output weight applied.
     pub(in crate::layer) const fn claim(self, prompt: u64, output: u64) -> Claim {
         let tokens = prompt.saturating_add(output.saturating_mul(self.output));
@@ -50,7 +64,7 @@ impl Counting {
     }
 
     /// Returns whether the provider counts all of `max_tokens`, however short the response is.
-    pub(in crate::layer) const fn keeps_unused_output(self) -> bool {
+    pub(crate) const fn keeps_unused_output(self) -> bool {
         matches!(self.counted, Counted::Asked | Counted::Larger)
     }
 

@@ -2,6 +2,7 @@
 
 pub(super) mod accounting;
 pub(super) mod burndown;
+pub(super) mod inferred;
 pub(super) mod limit_headers;
 pub(crate) mod model_ids;
 pub(super) mod profile;

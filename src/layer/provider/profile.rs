@@ -102,6 +102,12 @@ impl Profile {
         ALL.iter().find(|profile| profile.name == name)
     }
 
+    /// Returns the profile of the provider whose API is at this host.
+    pub fn at_host(host: &str) -> Option<&'static Self> {
+        let host = host.to_ascii_lowercase();
+        ALL.iter().find(|profile| profile.hosts.iter().any(|known| host_matches(&host, known)))
+    }
+
     /// Applies the provider's default window kind to a quota that specifies none. That is a token bucket if the
     /// provider refills continuously and the quota can be one.
     pub fn with_default_kind(&self, quota: Quota) -> Quota {
@@ -257,6 +263,12 @@ impl Profile {
             && asked >= LARGE_HOLD
             && handle.rejections().extend_series(by_others, LARGE_HOLD, handle.now()) < HOLD_TIME
     }
+}
+
+/// Returns whether `host` equals `known`, is a subdomain of it, or has it as its first label.
+fn host_matches(host: &str, known: &str) -> bool {
+    let rest = host.strip_suffix(known);
+    rest.is_some_and(|rest| rest.is_empty() || rest.ends_with('.')) || host.split('.').next() == Some(known)
 }
 
 /// Returns the end of a pause that starts now. A fixed per-minute limit that `is_used_up` pauses until the next minute.

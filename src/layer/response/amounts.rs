@@ -36,6 +36,7 @@ pub(super) struct Reservation<'a> {
     pub(super) max_output: Option<u64>,
     pub(super) choices: u64,
     pub(super) metering: &'a Metering,
+    pub(super) callers_metering: Metering,
     pub(super) counting: Counting,
     /// Whether the upstream stops generating when its connection closes before the response starts.
     pub(super) is_cancellable: bool,
@@ -147,16 +148,18 @@ pub(super) fn amounts(reserved: &Reservation<'_>, seen: &Observation, ending: En
     };
 
     // Cached tokens are also discounted in an assumed usage, if its prompt is the reported one.
-    let (usage, claim) = match used {
-        Reported(usage) => (Some(usage), reserved.metering.discounted(usage)),
+    let discounted = |metering: &Metering| match used {
+        Reported(usage) => metering.discounted(usage),
         Assumed(claim) if seen.tally.prompt() == Some(claim.amount(Unit::InputTokens)) => {
             let completion = claim.amount(Unit::OutputTokens);
             let total = claim.amount(Unit::Tokens);
             let cached = seen.tally.cache_use().read.min(prompt).min(total);
-            (None, reserved.metering.discounted(Usage { prompt, cached, completion, total }))
+            metering.discounted(Usage { prompt, cached, completion, total })
         }
-        Assumed(claim) => (None, claim),
+        Assumed(claim) => claim,
     };
+    let claim = discounted(reserved.metering);
+    let usage = if let Reported(usage) = used { Some(usage) } else { None };
 
     let tokens = reserved.token_counts(seen, used);
     // A stopped response is one whose generation has ended early. An estimate can then replace the caller's bound.
@@ -198,7 +201,7 @@ pub(super) fn amounts(reserved: &Reservation<'_>, seen: &Observation, ending: En
         usage,
         tokens,
         deployment: reserved.counting.settled(reserved.claim, claim),
-        caller: reserved.caller_claim(seen, claim, callers_rule),
+        caller: reserved.caller_claim(seen, discounted(&reserved.callers_metering), callers_rule),
         dollars: Dollars::default(),
     };
 
@@ -302,11 +305,11 @@ impl Reservation<'_> {
         Some(Stopped { prompt, output })
     }
 
-    /// Returns the reported prompt, without the cached tokens that do not count.
+    /// Returns the reported prompt, without the cached tokens that do not count in callers' limits.
     fn discounted_prompt(&self, seen: &Observation) -> Option<u64> {
         let prompt = seen.tally.prompt()?;
         let cached = seen.tally.cache_use().read;
-        Some(prompt - self.metering.cache_discount(cached.min(prompt)))
+        Some(prompt - self.callers_metering.cache_discount(cached.min(prompt)))
     }
 
     /// Returns the callers' reservation for an unreported prompt of this size, if it is taken for a cache hit.

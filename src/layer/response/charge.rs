@@ -376,16 +376,16 @@ impl Open {
     fn correction(&self, id: String, spend: Option<&Spend>) -> Correction {
         let (budgets, mut windows): (Vec<_>, Vec<_>) = spend.into_iter().flat_map(Spend::windows).unzip();
         windows.extend(self.callers.iter().flat_map(CallerReservation::windows));
-        Correction { id, budgets, windows, metering: *self.meter.terms() }
+        Correction { id, budgets, windows, metering: self.meter.callers_terms() }
     }
 
     /// Replaces the prompt's part of the reservations of tokens by the tokens that the provider counts for it.
     fn settle_prompt(&mut self, prompt: u64, cached: u64) {
-        let counted = prompt - self.meter.terms().cache_discount(cached);
+        let of_callers = prompt - self.meter.callers_terms().cache_discount(cached);
         // This is zero unless the provider counts tokens on arrival, and so never refunds them.
         let on_arrival = self.meter.counts().settled(self.estimate, Claim::tokens(0)).amount(Unit::Tokens);
         for caller in &mut self.callers {
-            caller.settle_prompt(counted, on_arrival);
+            caller.settle_prompt(of_callers, on_arrival);
         }
 
         let Some(permit) = &mut self.permit else { return };
@@ -405,6 +405,8 @@ impl Open {
         let rest = Load { reserved: with_prompt(0), bound: 0, ..self.load };
         self.meter.flight.begin(rest);
         self.meter.flight.end(std::mem::replace(&mut self.load, rest));
+
+        let counted = prompt - self.meter.terms().cache_discount(cached);
         permit.resize(self.meter.after_cache_refund(with_prompt(counted), cached));
     }
 
@@ -483,6 +485,7 @@ impl Open {
             max_output: self.max_output,
             choices: self.load.choices,
             metering: self.meter.terms(),
+            callers_metering: self.meter.callers_terms(),
             counting: self.meter.counts(),
             is_cancellable: self.is_cancellable,
             demand: reserved_demand.or(reported_demand).unwrap_or_default(),

@@ -83,7 +83,7 @@ impl StoredBackground {
             budgets: Vec::new(),
             windows: self.windows.into_iter().filter_map(restored).collect(),
             caller: CallerTokens { charged, min: self.min_tokens },
-            metering: *meter.terms(),
+            metering: meter.callers_terms(),
             settlement: Settlement {
                 cost: Some(Cost { total: Usd::from_micros(micros), caller: None }),
                 ..Settlement::default()

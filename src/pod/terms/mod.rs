@@ -23,7 +23,7 @@ pub use self::value::Problem;
 use self::value::{choice, duration, number, quoted, text, whole};
 use super::settings::{RESERVE, TOKENIZER, UNREPORTED};
 use crate::layer::admission::choose::{BURST_WAIT, WAIT};
-use crate::layer::parts::{Counting, Profile, paired_bucket};
+use crate::layer::parts::{Counting, Profile, WrittenCounting, paired_bucket};
 use crate::layer::{Metering, Reserve, Tokenizer, Unreported};
 use crate::ledger::WindowKind;
 use crate::{Mode, Policy, Portion, Preset, Quota, Unit};
@@ -191,9 +191,14 @@ impl Terms {
         self.provider.unwrap_or(Profile::none())
     }
 
-    /// Returns whether `provider` is written, even as `none`.
-    pub const fn names_provider(&self) -> bool {
-        self.provider.is_some()
+    /// Returns the settings about counting that are written.
+    #[doc(hidden)]
+    pub const fn written_counting(&self) -> WrittenCounting {
+        WrittenCounting {
+            has_provider: self.provider.is_some(),
+            output_weight: self.output_weight,
+            has_cached_weight: self.cached_input_weight.is_some(),
+        }
     }
 
     /// Returns the name of the limit that this deployment shares with others.

@@ -52,6 +52,7 @@ impl Backend {
             model: configured.upstream_model.as_deref().unwrap_or(&configured.model),
             burst_wait: configured.burst_wait,
             profile: configured.provider,
+            inferred: configured.inferred,
         };
 
         let learned = previous.map(|previous| &previous.limits);

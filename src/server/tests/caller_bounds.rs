@@ -36,9 +36,13 @@ impl Tenants {
             "deployments:\n  - {{ id: a, model: m, {PLENTY}, {fields} }}\n\
              \x20 - {{ id: b, model: strict, {PLENTY}, reserve: bound }}\n"
         );
+        Self::of(limit, &text).await
+    }
+
+    async fn of(limit: &str, text: &str) -> Self {
         let clock = Manual(Arc::new(AtomicU64::new(MINUTE + 1_000)));
         let extra = Extra { has_callers_file: true, ..Extra::default() };
-        let this = Self { bench: Bench::with_clock(stub().await, &text, extra, clock.clone()), clock };
+        let this = Self { bench: Bench::with_clock(stub().await, text, extra, clock.clone()), clock };
         this.load(limit);
         this
     }
@@ -412,6 +416,38 @@ async fn a_reported_prompt_replaces_the_callers_reservation_at_once() {
         assert_eq!(tenants.charged(), expected, "{overruns}, {fields}");
         TestResponse::of(response).await;
         assert_eq!(tenants.charged(), prompt + 5, "{overruns}, {fields}");
+    }
+}
+
+#[tokio::test]
+async fn inferred_counting_applies_to_the_deployment_and_not_to_callers() {
+    let usage = [("x-stub-prompt-tokens", "50"), ("x-stub-cached-tokens", "40"), ("x-stub-completion-tokens", "30")];
+    let headers = [&usage[..], &[("x-api-key", "alice")]].concat();
+    for (host, fields, of_deployment, of_caller) in [
+        ("bedrock-runtime.stub", "", 10 + 5 * 30, 80),
+        ("bedrock-runtime.stub", "upstream_model: meta.llama3-70b", 10 + 30, 80),
+        ("bedrock-runtime.stub", "weights: { output: 2 }", 10 + 2 * 30, 80),
+        ("bedrock-runtime.stub", "weights: { cached_input: 1 }", 50 + 5 * 30, 80),
+        ("bedrock-runtime.stub", "weights: { cached_input: 0.5 }", 30 + 5 * 30, 60),
+        ("bedrock-runtime.stub", "provider: none", 80, 80),
+        ("bedrock-runtime.stub", "provider: bedrock", 10 + 5 * 30, 40),
+        ("stub.api.anthropic.com", "", 40, 80),
+        ("stub.api.groq.com", "", 40, 80),
+        ("stub.api.openai.com", "", 80, 80),
+    ] {
+        let limits = "limits: [{ unit: tokens, amount: 100000, window: 60s }]";
+        let text = format!("deployments: [{{ id: a, model: m, upstream: 'https://{host}/v1', {limits}, {fields} }}]");
+        for (path, is_stream) in
+            [("/v1/chat/completions", false), ("/v1/chat/completions", true), ("/v1/messages", true)]
+        {
+            let tenants = Tenants::of(LIMIT, &text).await;
+            let mut body = ask(200, Some(100));
+            body["stream"] = json!(is_stream);
+            TestResponse::of(tenants.bench.send(request("POST", path, &headers, body.to_string())).await).await;
+
+            let case = format!("{host}, {fields}, {path}, {is_stream}");
+            assert_eq!([tenants.bench.tokens(), tenants.charged()], [of_deployment, of_caller], "{case}");
+        }
     }
 }
 

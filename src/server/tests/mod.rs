@@ -141,6 +141,12 @@ impl Bench {
 
     fn with_clock(stub: String, text: &str, extra: Extra<'_>, clock: impl Clock + 'static) -> Self {
         let mut config = parse(&text.replace("STUB", &stub), "test.yaml", &|_| None, &Flags::default()).unwrap();
+        for deployment in &mut config.deployments {
+            // A host with the label `stub` decides only what is inferred from it, and the stub gets its requests.
+            if deployment.upstream.host().is_some_and(|host| host.split('.').any(|label| label == "stub")) {
+                Arc::make_mut(deployment).upstream = format!("{stub}{}", deployment.upstream.path()).parse().unwrap();
+            }
+        }
         if extra.has_callers_file {
             config.proxy.callers_file = Some("callers.yaml".into());
         }

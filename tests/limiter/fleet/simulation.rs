@@ -144,7 +144,8 @@ impl Simulation {
     fn backend(&self, pod: usize) -> Rc<Backend> {
         let Self { reserve, tokenizer, profile, burst_wait, .. } = *self;
         let metering = Metering { reserve, tokenizer, cached_input: profile.cached_input, ..Metering::default() };
-        let settings = Settings { metering, counting: profile.counting, model: "", burst_wait, profile };
+        let settings =
+            Settings { metering, counting: profile.counting, model: "", burst_wait, profile, inferred: None };
         Rc::new(Backend(Deployment::new(self.fleet.pods[pod].handle.clone(), settings, None)))
     }
 

@@ -84,8 +84,13 @@ def _check_deployments(config: Mapping[str, Any], findings: Findings) -> None:
         if _is_limited(limits) and not _is_paused(limits):
             limited[name] = declaration
 
-    findings.problems += dict.fromkeys(_declarations.problems_of(limited, {}).values())
+    problems = _declarations.problems_of(limited, {})
+    findings.problems += dict.fromkeys(problems.values())
     findings.limited = len(limited)
+
+    for name, declaration in limited.items():
+        if name not in problems and (counting := _declarations.inferred_counting(declaration)):
+            findings.warnings.append(f"At {name}, {counting}. If the limit is your own cap, set `provider: none`.")
 
 
 def _deployments(config: Mapping[str, Any]) -> dict[str, Mapping[str, Any]]:

@@ -14,7 +14,7 @@ import litellm
 
 from ._quotum import Pod
 
-__all__ = ["Declarations", "limit_id", "problems_of"]
+__all__ = ["Declarations", "inferred_counting", "limit_id", "problems_of"]
 
 _log = logging.getLogger("quotum")
 
@@ -30,6 +30,12 @@ Declaration = dict[str, Any]
 
 def limit_id(declaration: Mapping[str, Any]) -> str:
     return str(declaration["terms"].get("limit_id") or declaration["id"])
+
+
+def inferred_counting(declaration: Declaration) -> str | None:
+    """Describes how a valid deployment's tokens are counted, if that is inferred from its host."""
+    [counting] = Pod.inferred_counting(json.dumps([declaration]))
+    return counting
 
 
 def problems_of(changed: Mapping[str, Declaration], valid: Mapping[str, Declaration]) -> dict[str, str]:
@@ -113,7 +119,7 @@ class Declarations:
         self.problems = {name: problem for name, problem in self.problems.items() if name not in models} | problems
 
 
-def _amounts(declaration: Mapping[str, Any]) -> str:
+def _amounts(declaration: Declaration) -> str:
     models = [name for model in declaration.get("model_ids", ()) for name in (model, model.partition("/")[2])]
     parts = []
     for field in _AMOUNTS:
@@ -122,4 +128,6 @@ def _amounts(declaration: Mapping[str, Any]) -> str:
             parts.append(f"{field} {amount}" + " (equals LiteLLM's catalogue, so check that it is your limit)" * is_listed)
     if parts and declaration["terms"].get("mode") == "observe":
         parts.append("only observed")
+    if parts and (counting := inferred_counting(declaration)):
+        parts.append(counting)
     return ", ".join(parts)

@@ -259,7 +259,7 @@ class _SyncLimited(_Limited):
         def reserve() -> Exchange:
             with self._admitting(request):
                 content_type = request.headers.get("content-type", "")
-                return cooperatively(lambda: self._gate.reserve(target[0], content_type, content, target[1]))
+                return cooperatively(lambda: self._gate.reserve(request.url.host, target[0], content_type, content, target[1]))
 
         def trace(event: str, info: Any) -> None:
             if their_trace is not None:
@@ -294,7 +294,8 @@ class _AsyncLimited(_Limited):
 
         async def reserve() -> Exchange:
             with self._admitting(request):
-                return await self._gate.reserve_async(target[0], request.headers.get("content-type", ""), content, target[1])
+                content_type = request.headers.get("content-type", "")
+                return await self._gate.reserve_async(request.url.host, target[0], content_type, content, target[1])
 
         async def trace(event: str, info: Any) -> None:
             if their_trace is not None:

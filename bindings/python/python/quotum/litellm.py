@@ -34,7 +34,7 @@ import litellm
 import openai.resources  # noqa: F401
 from litellm.integrations.custom_logger import CustomLogger
 
-from . import _callers, _caller_limits, _calls, _candidates, _declarations, _free_calls, _in_flight, _late, _middleware, _notices, _parallel, _payment, _preset, _private, _refusals, _reports, _request_body, _routers, _settlement, _shared_upstreams, _shutdown, _sizing, _stream_failures, _stream_finalizer, _stream_watch, _sync, _unreserved, _waiting, _watch, _websocket
+from . import _callers, _caller_limits, _calls, _candidates, _declarations, _free_calls, _hosts, _in_flight, _late, _middleware, _notices, _parallel, _payment, _preset, _private, _refusals, _reports, _request_body, _routers, _settlement, _shared_upstreams, _shutdown, _sizing, _stream_failures, _stream_finalizer, _stream_watch, _sync, _unreserved, _waiting, _watch, _websocket
 from ._candidates import id_of as _id, order_of as _order
 from ._refusals import refusal as _refusal
 from ._denied import Denied
@@ -899,7 +899,7 @@ def _declared(name: str, deployment: Mapping[str, Any], limits: Sequence[Any]) -
         written["day_begins"] = _seconds(name, reset)
     if isinstance(terms, Mapping):
         terms = {field: value for field, value in terms.items() if field != "max_parallel_requests"}  # `slots` replaces it.
-    return {"id": name, **written, "max_parallel_requests": slots, "model": _model(deployment), "model_ids": _model_ids(deployment), "terms": terms or {}}
+    return {"id": name, **written, "max_parallel_requests": slots, "model": _model(deployment), "model_ids": _model_ids(deployment), "host": _hosts.of(_listed_params(deployment)), "terms": terms or {}}
 
 
 def _seconds(name: str, reset: Any) -> int:
@@ -933,13 +933,19 @@ def _model(deployment: Mapping[str, Any]) -> str:
 
 def _model_ids(deployment: Mapping[str, Any]) -> list[str]:
     """Returns the ids that may identify the upstream model, best first."""
+    params, about = _listed_params(deployment), deployment.get("model_info") or {}
+    return [str(model) for model in (about.get("base_model"), params.get("base_model"), params.get("model")) if model]
+
+
+def _listed_params(deployment: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Returns a deployment's `litellm_params` as the model list has them."""
     params, about = deployment.get("litellm_params") or {}, deployment.get("model_info") or {}
     # A request's copy of a wildcard deployment has the requested model in place of the pattern.
     number = about.get("original_model_id") or about.get("id")
     if "*" not in str(params.get("model")) and number:
         listed = (one for one in _model_list() if (one.get("model_info") or {}).get("id") == number)
         params = next((one["litellm_params"] for one in listed if "*" in str(one["litellm_params"].get("model"))), params)
-    return [str(model) for model in (about.get("base_model"), params.get("base_model"), params.get("model")) if model]
+    return params
 
 
 def _levels(deployments: Sequence[Any], kwargs: Mapping[str, Any]) -> list[list[Any]]:

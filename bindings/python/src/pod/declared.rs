@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use quotum::layer::Tokenizer;
 use quotum::layer::admission::deployment::{Deployment, Settings};
+use quotum::layer::parts::Inferred;
 use quotum::ledger::{WindowKind, WindowLength, Zone};
 use quotum::pod::terms::{Terms, class_weights};
 use quotum::{Builder, Handle, Quota, Unit};
@@ -100,8 +101,15 @@ impl Declared {
             model: &self.model,
             burst_wait: terms.burst_wait(),
             profile: terms.profile(),
+            inferred: self.inferred(&terms)?,
         };
         Ok(Deployment::with_cache_refunds(handle, settings, previous, terms.refunds_cached_input()))
+    }
+
+    /// Returns how its tokens are counted, if that is inferred from its host.
+    pub(super) fn inferred(&self, terms: &Terms) -> Result<Option<Inferred>, String> {
+        let models = self.model_ids.iter().map(String::as_str);
+        Ok(Inferred::at(&self.host, terms.written_counting(), models, self.quotas(terms)?))
     }
 
     pub(super) fn read_terms(&self) -> Result<Terms, String> {

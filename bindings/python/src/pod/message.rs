@@ -50,6 +50,9 @@ pub(crate) struct Declared {
     /// The deployment's `base_model` and `model` settings in LiteLLM.
     #[serde(default)]
     pub(crate) model_ids: Vec<String>,
+    /// The host that gets its requests, or empty if that is not known.
+    #[serde(default)]
+    pub(crate) host: String,
     /// Advice about its settings, for the status.
     pub(crate) hint: Option<Trouble>,
     /// Whether any deployment that shares this limit also enforces its per-minute quotas as token buckets, as is done
@@ -534,6 +537,8 @@ pub(crate) struct Estimate {
     pub(crate) provider: Option<String>,
     /// The request's model, on which a provider's weights may depend.
     pub(crate) model: String,
+    /// The host that gets the request.
+    pub(crate) host: String,
 }
 
 /// A limit on requests in flight, in a form that can be sent to the owner.

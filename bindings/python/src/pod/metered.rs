@@ -7,7 +7,7 @@ use std::time::Duration;
 use quotum::layer::admission::choose::BURST_WAIT;
 use quotum::layer::admission::deployment::{Deployment, Settings};
 use quotum::layer::admission::selector::Selector;
-use quotum::layer::parts::{Counting, Profile};
+use quotum::layer::parts::{Counting, Inferred, Profile};
 use quotum::layer::{Metering, Observer};
 use quotum::{Limiter, Mode, Slot};
 
@@ -27,6 +27,7 @@ struct Variant {
     metering: Metering,
     counting: Counting,
     profile: &'static Profile,
+    inferred: Option<Inferred>,
     waits_in_burst: bool,
 }
 
@@ -60,12 +61,15 @@ impl Deployments {
         estimate: Estimate,
         observer: Arc<dyn Observer>,
     ) -> Result<Admitted, Box<Reply>> {
-        let Estimate { deployment: id, reserve, tokenizer, request, provider, model } = estimate;
+        let Estimate { deployment: id, reserve, tokenizer, request, provider, model, host } = estimate;
         let terms = terms_of(provider.as_deref()).map_err(Reply::Wrong)?;
+        // The quotas are read only for a host at which counting is inferred.
+        let quotas = limiter.handle(&id).into_iter().flat_map(|handle| handle.quotas().collect::<Vec<_>>());
         let variant = Variant {
             metering: Metering { reserve, ..terms.metering(tokenizer) },
             counting: terms.counting([model.as_str(), &id]).0,
             profile: terms.profile(),
+            inferred: Inferred::at(&host, terms.written_counting(), [model.as_str(), &id], quotas),
             waits_in_burst: request.waits,
         };
         let deployment = self.find(limiter, &id, variant).map_err(Reply::Wrong)?;
@@ -142,7 +146,7 @@ fn paused(id: &str, left: Duration) -> Refusal {
 fn deployment(
     limiter: &Limiter,
     id: &str,
-    Variant { metering, counting, profile, waits_in_burst }: Variant,
+    Variant { metering, counting, profile, inferred, waits_in_burst }: Variant,
     previous: Option<&Deployment>,
 ) -> Result<Arc<Deployment>, String> {
     let handle = limiter.handle(id).map_err(|error| error.to_string())?;
@@ -153,6 +157,7 @@ fn deployment(
         model: "",
         burst_wait: if waits_in_burst { BURST_WAIT } else { handle.policy().wait },
         profile,
+        inferred,
     };
     Ok(Arc::new(Deployment::new(handle, settings, previous)))
 }

@@ -140,6 +140,14 @@ impl Pod {
         builder.build().map(drop).map_err(|error| PyValueError::new_err(error.to_string()))
     }
 
+    /// Describes how the tokens of each deployment in a JSON list are counted, or gives `None` if that is not inferred.
+    #[staticmethod]
+    fn inferred_counting(deployments: &str) -> PyResult<Vec<Option<String>>> {
+        let declared = declared::parse(deployments).map_err(PyValueError::new_err)?;
+        let described = declared.iter().map(|one| Ok(one.inferred(&one.read_terms()?)?.map(|it| it.to_string())));
+        described.collect::<Result<_, String>>().map_err(PyValueError::new_err)
+    }
+
     /// Raises `ValueError` unless each deployment in a JSON list has a valid `model_info.quotum`. It needs no limit.
     #[staticmethod]
     fn check_terms(deployments: &str) -> PyResult<()> {

@@ -46,6 +46,7 @@ impl Teams {
             model: "",
             burst_wait: BURST_WAIT,
             profile,
+            inferred: None,
         };
         let estimates = Arc::<CallerEstimates>::default();
         estimates.set_overruns(if plan.preset.is_some() { Overruns::Repay } else { Overruns::Prevent });

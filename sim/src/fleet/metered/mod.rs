@@ -105,6 +105,7 @@ impl Backend {
             metering: Metering { reserve, tokenizer, cached_input: profile.cached_input, ..Metering::default() },
             counting: profile.counting,
             model: "",
+            inferred: None,
             // Parallel clients have a configured `wait`, which also applies in a burst.
             burst_wait: if matches!(traffic.clients, Clients::Parallel { .. }) {
                 handle.policy().wait

@@ -35,7 +35,7 @@ fn provider_setting_selects_the_counting_profile() {
     );
     assert_eq!(deployment("provider: openai, kind: fixed").quotas, deployment("").quotas);
     let mut none = (*deployment("provider: none")).clone();
-    none.names_provider = false;
+    none.written_counting.has_provider = false;
     assert_eq!(none, *deployment(""));
     assert_eq!(deployment("kind: bucket").quotas, openai.quotas);
     assert!(problems(&entry("provider: acme")).contains("quotum.provider: `acme` is not one of: none, openai,"));

@@ -60,6 +60,7 @@ impl Upstream {
             model: "m",
             burst_wait: wait,
             profile: Profile::none(),
+            inferred: None,
         };
         let deployment = Deployment::new(limiter.handle(name).unwrap(), settings, None);
         Self { limiter, deployment, availability, on_entry: [Available; 2] }
