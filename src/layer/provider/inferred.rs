@@ -15,14 +15,18 @@ use crate::{Portion, Quota};
 pub struct WrittenCounting {
     /// Whether `provider` is written, even as `none`.
     pub has_provider: bool,
+    /// The value of `weights.output`.
     pub output_weight: Option<u64>,
+    /// Whether `weights.cached_input` is written.
     pub has_cached_weight: bool,
 }
 
 /// The counting of a deployment that names no provider, but whose upstream is a known one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Inferred {
+    /// The provider at the upstream's host.
     pub profile: &'static Profile,
+    /// The provider's rules, with the deployment's own weight of output tokens if it writes one.
     pub counting: Counting,
     /// The weight of a cached prompt token. `None` if the deployment writes its own.
     pub cached_input: Option<Portion>,
