@@ -1,6 +1,6 @@
 # kubectl apply -k deploy/
 #
-# The proxy without a preset. For a new fleet, use recommended/proxy (docs/kubernetes.md).
+# The proxy with operators' keys. For one with a callers file, use recommended/proxy (docs/kubernetes.md).
 #
 # First create gossip.key (openssl rand -hex 32), credentials (one API key per line) and upstream.env
 # (UPSTREAM_API_KEY=...). Set your image below, and put your deployments and limits into chart/quotum.yaml.
@@ -9,11 +9,6 @@ apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
   - base
-# Recommended: Kubernetes discovery. Uncomment the next three lines, and set your namespace in kubernetes/rbac.yaml.
-# With DNS alone, a pod on a lost node or in a crash loop is not confirmed dead until an operator acts.
-#  - kubernetes/rbac.yaml
-#patches:
-#  - path: kubernetes/deployment.yaml
 # From Kubernetes 1.27, uncomment the next two lines. The third gives each pod a persistent volume (docs/kubernetes.md).
 #components:
 #  - spread

@@ -27,7 +27,7 @@ spec:
         app.kubernetes.io/instance: quotum
     spec:
       serviceAccountName: quotum
-      automountServiceAccountToken: false
+      automountServiceAccountToken: true
       enableServiceLinks: false
       # QUOTUM_LINGER + QUOTUM_DRAIN + 10 s to transfer quota and leave the fleet + 5 s to spare.
       terminationGracePeriodSeconds: 120
@@ -62,6 +62,15 @@ spec:
           args: ["serve"]
           terminationMessagePolicy: FallbackToLogsOnError
           env:
+            # The pods watch each other through the Kubernetes API, which also shows that one has died.
+            - name: QUOTUM_PODS
+              value: app.kubernetes.io/name=quotum,app.kubernetes.io/instance=quotum
+            - name: QUOTUM_CONTAINER
+              value: quotum
+            - name: QUOTUM_NAMESPACE
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.namespace
             - name: QUOTUM_CONFIG
               value: /etc/quotum/config/quotum.yaml
             - name: QUOTUM_NODE

@@ -1,4 +1,4 @@
-# The token is not mounted, because quotum uses the Kubernetes API only if ../kubernetes is enabled.
+# Only a pod that asks for the token gets it, as those of deployment.yaml do.
 apiVersion: v1
 kind: ServiceAccount
 metadata:

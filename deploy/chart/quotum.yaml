@@ -2,12 +2,6 @@
 # through environment variables. Pods reload this file within two minutes of `kubectl apply`. If it is
 # invalid, they keep the previous version and report the error in the log and in `quotum status`.
 # To validate it first: quotum check-config --offline quotum.yaml
-gossip:
-  # After all pods restart, wait for the next window so that the current one is not spent twice.
-  # `admit` serves immediately instead, and may spend the whole limit again.
-  first_window: wait
-  # Recommended: the other pods use a lost pod's share. With budgets, write `failover` (docs/operating.md).
-  # lost_pods: reclaim
 proxy:
   credentials_file: /etc/quotum/proxy/credentials
   max_bodies: 256MiB # Keep the container's memory limit 256Mi above this.

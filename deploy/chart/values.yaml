@@ -29,16 +29,16 @@ config: ""
 configCheck:
   enabled: true
 
-# Recommended: whole_limit (docs/guarantees.md). It overrides a preset in config, and the chart then omits its own
-# `first_window: wait`. A change replaces the proxy's pods. With embedded.enabled, restart your own.
-preset: "" # whole_limit | never_exceed
+# Set never_exceed if a limit must also hold in a network partition (docs/guarantees.md). It overrides a preset in config.
+# A change replaces the proxy's pods. With embedded.enabled, restart your own.
+preset: ""
 
 gossip:
   cluster: quotum
   # Which of a lost pod's shares the other pods use: docs/failures.md. It overrides config and the preset.
   lostPods: "" # keep | reclaim | failover
   # Releases in other clusters that share the limits with this one: docs/several-clusters.md. All need the same gossip
-  # key, gossip.cluster, preset, gossip.lostPods and limits, and discovery: dns. A changed seed replaces the pods.
+  # key, gossip.cluster, preset, gossip.lostPods and limits. A changed seed replaces the pods.
   otherSites: []
   #  - seed: west-headless.quotum.svc.clusterset.local:7946 # A DNS name that lists that site's pods, and no others.
   #    cidrs: [10.2.0.0/16] # Its pods' address ranges, from which the NetworkPolicy admits gossip.
@@ -102,9 +102,9 @@ service:
   type: ClusterIP
   annotations: {}
 
-# How pods find each other. `kubernetes` is recommended: it adds a Role, mounts the token and watches the API server.
-# With `dns` and `keep`, a pod on a lost node or in a crash loop keeps its share until an operator acts.
-discovery: dns # dns | kubernetes
+# How pods find each other. `kubernetes` adds a Role, mounts the token and watches the API server. `dns` needs no Role, but
+# a pod on a lost node or in a crash loop then keeps its share of budgets until an operator acts.
+discovery: "" # kubernetes | dns. Default: kubernetes, or dns with gossip.otherSites.
 
 networkPolicy:
   enabled: true
@@ -128,12 +128,12 @@ monitoring:
   labels: {} # Labels that your Prometheus selects, such as release: prometheus.
 
 # For your own pods that embed quotum, such as LiteLLM's. Installs no proxy, only the headless Service,
-# the gossip key, the environment variables and the NetworkPolicy.
+# the gossip key, the environment variables, the NetworkPolicy and the Role.
 embedded:
   enabled: false
   podLabels:
     quotum-fleet: quotum
-  # With discovery: kubernetes, your pods' service account. Default: the chart creates one, named after the release.
+  # Your pods' service account, which gets the Role. Default: the chart creates one, named after the release.
   serviceAccountName: ""
 
 # For a cloud identity instead of upstream keys: docs/providers.md. Not used with embedded.enabled.

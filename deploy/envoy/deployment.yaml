@@ -20,7 +20,8 @@ spec:
       labels:
         app.kubernetes.io/name: ratelimit
     spec:
-      automountServiceAccountToken: false
+      serviceAccountName: ratelimit
+      automountServiceAccountToken: true
       enableServiceLinks: false
       terminationGracePeriodSeconds: 30
       securityContext:
@@ -52,6 +53,11 @@ spec:
           command: ["/bin/ratelimit"]
           terminationMessagePolicy: FallbackToLogsOnError
           env:
+            # The pods watch each other through the Kubernetes API, which also shows that one has died.
+            - name: QUOTUM_PODS
+              value: app.kubernetes.io/name=ratelimit
+            - name: QUOTUM_CONTAINER
+              value: ratelimit
             - name: RUNTIME_ROOT
               value: /etc/ratelimit
             - name: QUOTUM_NODE
@@ -70,11 +76,6 @@ spec:
               value: /etc/quotum/gossip/gossip.key
             - name: QUOTUM_LINGER
               value: 5s
-            # BEGIN marked block. For the preset of docs/envoy.md without deploy/recommended, replace it with
-            # `- { name: QUOTUM_PRESET, value: whole_limit }`.
-            - name: QUOTUM_FIRST_WINDOW
-              value: wait
-            # END marked block
             # Preserves the current windows when a container restarts in its pod.
             - name: QUOTUM_STATE_DIR
               value: /var/lib/quotum

@@ -12,12 +12,12 @@ resources:
   - services.yaml
   - poddisruptionbudget.yaml
   - networkpolicy.yaml
-# Recommended: Kubernetes discovery. Uncomment the next two lines, and the third for persistent volumes.
-# With DNS alone, a pod on a lost node or in a crash loop is not confirmed dead until an operator acts.
+  - serviceaccount.yaml
+  - rbac.yaml
+# From Kubernetes 1.27, uncomment the next two lines. The third gives each pod a persistent volume (docs/kubernetes.md).
 #components:
-#  - kubernetes
+#  - ../spread
 #  - ../persistent
-#  - ../spread # Recommended from Kubernetes 1.27.
 configMapGenerator:
   - name: ratelimit-rules
     files:

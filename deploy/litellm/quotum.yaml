@@ -1,5 +1,4 @@
 # The limits for sidecar.yaml. The callback does not use this file.
-# The preset comes from the ConfigMap quotum-env, whose variables override this file.
 proxy:
   max_bodies: 256MiB # Keep the sidecar's memory limit 256Mi above this.
 deployments:

@@ -1,5 +1,4 @@
-# Settings that make Envoy Gateway start quotum as its rate limit service: docs/envoy.md. This is ../envoy/gateway.yaml
-# with the preset whole_limit and matchLabelKeys. It is a copy, because an overlay cannot patch the text in a ConfigMap.
+# Settings that make Envoy Gateway start quotum as its rate limit service: docs/envoy.md.
 #
 # This replaces the whole ConfigMap. If Helm installed Envoy Gateway, apply only the objects after it, and copy `rateLimit` and
 # `provider` into the chart's values under `config.envoyGateway`. Otherwise you lose the chart's settings, such as the version of
@@ -59,8 +58,6 @@ data:
               # A terminating pod serves until the Service has stopped sending connections to it.
               - name: QUOTUM_LINGER
                 value: 5s
-              - name: QUOTUM_PRESET
-                value: whole_limit
               # With DNS alone, hourly and daily rules need this to recover from a lost pod.
               - name: QUOTUM_LOST_PODS
                 value: reclaim

@@ -1,8 +1,7 @@
 # helm template --no-hooks quotum deploy/chart, case `default` of tests/manifests/check.py; written by it.
 apiVersion: v1
 data:
-  quotum.yaml: "# quotum's configuration: deployments and their limits. The manifests set names, ports, seeds and keys\n# through environment variables. Pods reload this file within two minutes of `kubectl apply`. If it is\n# invalid, they keep the previous version and report the error in the log and in `quotum status`.\n# To validate it first: quotum check-config --offline quotum.yaml\ngossip:\n  # After all pods restart, wait for the next window so that the current one is not spent twice.\n  # `admit` serves immediately instead, and may spend the whole limit again.\n  first_window: wait\n  # Recommended: the other pods use a lost pod's share. With budgets, write `failover` (docs/operating.md).\n  # lost_pods: reclaim\nproxy:\n  credentials_file: /etc/quotum/proxy/credentials\n  max_bodies: 256MiB # Keep the container's memory limit 256Mi above this.\ndeployments:\n  - id: gpt-4o-eastus\n    model: gpt-4o # The model name that callers use.\n    upstream: https://api.openai.com/v1\n    #\
-    \ provider: openai # Recommended: count tokens as the provider does (docs/providers.md).\n    api_key: os.environ/UPSTREAM_API_KEY # From the Secret with the upstream API keys.\n    limits:\n      - { unit: tokens, amount: 100000, window: 60s }\n      - { unit: requests, amount: 600, window: 60s }\n"
+  quotum.yaml: "# quotum's configuration: deployments and their limits. The manifests set names, ports, seeds and keys\n# through environment variables. Pods reload this file within two minutes of `kubectl apply`. If it is\n# invalid, they keep the previous version and report the error in the log and in `quotum status`.\n# To validate it first: quotum check-config --offline quotum.yaml\nproxy:\n  credentials_file: /etc/quotum/proxy/credentials\n  max_bodies: 256MiB # Keep the container's memory limit 256Mi above this.\ndeployments:\n  - id: gpt-4o-eastus\n    model: gpt-4o # The model name that callers use.\n    upstream: https://api.openai.com/v1\n    # provider: openai # Recommended: count tokens as the provider does (docs/providers.md).\n    api_key: os.environ/UPSTREAM_API_KEY # From the Secret with the upstream API keys.\n    limits:\n      - { unit: tokens, amount: 100000, window: 60s }\n      - { unit: requests, amount: 600, window: 60s }\n"
 kind: ConfigMap
 metadata:
   labels:
@@ -37,11 +36,19 @@ spec:
         app.kubernetes.io/instance: quotum
         app.kubernetes.io/name: quotum
     spec:
-      automountServiceAccountToken: false
+      automountServiceAccountToken: true
       containers:
       - args:
         - serve
         env:
+        - name: QUOTUM_PODS
+          value: app.kubernetes.io/name=quotum,app.kubernetes.io/instance=quotum
+        - name: QUOTUM_CONTAINER
+          value: quotum
+        - name: QUOTUM_NAMESPACE
+          valueFrom:
+            fieldRef:
+              fieldPath: metadata.namespace
         - name: QUOTUM_CONFIG
           value: /etc/quotum/config/quotum.yaml
         - name: QUOTUM_NODE
@@ -212,6 +219,37 @@ spec:
     matchLabels:
       app.kubernetes.io/instance: quotum
       app.kubernetes.io/name: quotum
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  labels:
+    app.kubernetes.io/instance: quotum
+    app.kubernetes.io/name: quotum
+  name: quotum
+rules:
+- apiGroups:
+  - ''
+  resources:
+  - pods
+  verbs:
+  - list
+  - watch
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  labels:
+    app.kubernetes.io/instance: quotum
+    app.kubernetes.io/name: quotum
+  name: quotum
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: Role
+  name: quotum
+subjects:
+- kind: ServiceAccount
+  name: quotum
 ---
 apiVersion: v1
 data:

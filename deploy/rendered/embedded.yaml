@@ -2,8 +2,8 @@
 apiVersion: v1
 data:
   QUOTUM_CLUSTER: quotum
-  QUOTUM_FIRST_WINDOW: wait
   QUOTUM_GOSSIP_KEY_FILE: /etc/quotum/gossip/gossip.key
+  QUOTUM_PODS: quotum-fleet=quotum
   QUOTUM_SEEDS: quotum-headless:7946
 kind: ConfigMap
 metadata:
@@ -36,6 +36,37 @@ spec:
   policyTypes:
   - Ingress
 ---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  labels:
+    app.kubernetes.io/instance: quotum
+    app.kubernetes.io/name: quotum
+  name: quotum
+rules:
+- apiGroups:
+  - ''
+  resources:
+  - pods
+  verbs:
+  - list
+  - watch
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  labels:
+    app.kubernetes.io/instance: quotum
+    app.kubernetes.io/name: quotum
+  name: quotum
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: Role
+  name: quotum
+subjects:
+- kind: ServiceAccount
+  name: quotum
+---
 apiVersion: v1
 data:
   gossip.key: MDAxMTIyMzM0NDU1NjY3Nzg4OTlhYWJiY2NkZGVlZmYwMDExMjIzMzQ0NTU2Njc3ODg5OWFhYmJjY2RkZWVmZgo=
@@ -65,3 +96,11 @@ spec:
   publishNotReadyAddresses: true
   selector:
     quotum-fleet: quotum
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  labels:
+    app.kubernetes.io/instance: quotum
+    app.kubernetes.io/name: quotum
+  name: quotum

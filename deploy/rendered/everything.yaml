@@ -1,8 +1,7 @@
 # helm template --no-hooks quotum deploy/chart, case `everything` of tests/manifests/check.py; written by it.
 apiVersion: v1
 data:
-  quotum.yaml: "# quotum's configuration: deployments and their limits. The manifests set names, ports, seeds and keys\n# through environment variables. Pods reload this file within two minutes of `kubectl apply`. If it is\n# invalid, they keep the previous version and report the error in the log and in `quotum status`.\n# To validate it first: quotum check-config --offline quotum.yaml\ngossip:\n  # After all pods restart, wait for the next window so that the current one is not spent twice.\n  # `admit` serves immediately instead, and may spend the whole limit again.\n  first_window: admit\n  # Recommended: the other pods use a lost pod's share. With budgets, write `failover` (docs/operating.md).\n  # lost_pods: reclaim\nproxy:\n  credentials_file: /etc/quotum/proxy/credentials\n  max_bodies: 256MiB # Keep the container's memory limit 256Mi above this.\ndeployments:\n  - id: gpt-4o-eastus\n    model: gpt-4o # The model name that callers use.\n    upstream: https://api.openai.com/v1\n   \
-    \ # provider: openai # Recommended: count tokens as the provider does (docs/providers.md).\n    api_key: os.environ/UPSTREAM_API_KEY # From the Secret with the upstream API keys.\n    limits:\n      - { unit: tokens, amount: 100000, window: 60s }\n      - { unit: requests, amount: 600, window: 60s }\n"
+  quotum.yaml: "# quotum's configuration: deployments and their limits. The manifests set names, ports, seeds and keys\n# through environment variables. Pods reload this file within two minutes of `kubectl apply`. If it is\n# invalid, they keep the previous version and report the error in the log and in `quotum status`.\n# To validate it first: quotum check-config --offline quotum.yaml\nproxy:\n  credentials_file: /etc/quotum/proxy/credentials\n  max_bodies: 256MiB # Keep the container's memory limit 256Mi above this.\ndeployments:\n  - id: gpt-4o-eastus\n    model: gpt-4o # The model name that callers use.\n    upstream: https://api.openai.com/v1\n    # provider: openai # Recommended: count tokens as the provider does (docs/providers.md).\n    api_key: os.environ/UPSTREAM_API_KEY # From the Secret with the upstream API keys.\n    limits:\n      - { unit: tokens, amount: 100000, window: 60s }\n      - { unit: requests, amount: 900, window: 60s }\n"
 kind: ConfigMap
 metadata:
   labels:
@@ -543,7 +542,6 @@ roleRef:
 subjects:
 - kind: ServiceAccount
   name: quotum
-  namespace: default
 ---
 apiVersion: v1
 data:

@@ -31,8 +31,8 @@ def litellm(fleet: Fleet, kind: str, limits: dict[str, int], has_store: bool) ->
     return [fleet.litellm(fleet.upstream, kind, limits, router_settings=router) for _ in range(3)]
 
 
-def without_preset(fleet: Fleet) -> list[str]:
-    fleet.variables["QUOTUM_PRESET"] = ""
+def without_takeover(fleet: Fleet) -> list[str]:
+    fleet.variables["QUOTUM_LOST_PODS"] = "keep"
     return [fleet.proxy() for _ in range(3)]
 
 
@@ -46,7 +46,7 @@ ROWS = {
     "quotum as LiteLLM's callback": lambda fleet: [fleet.litellm(fleet.upstream, "callback") for _ in range(3)],
     "quotum as a sidecar of LiteLLM in Rust": lambda fleet: [fleet.litellm(fleet.proxy(), "rust") for _ in range(3)],
     "quotum as the proxy": lambda fleet: [fleet.proxy() for _ in range(3)],
-    "quotum as the proxy, without a preset": without_preset,
+    "quotum as the proxy, `lost_pods: keep`": without_takeover,
 }
 PROVIDERS = ["none", "vertex", "openai", "azure", "azure-ptu", "anthropic", "bedrock", "groq"]
 WORKLOADS = "steady | fits | burst | large | slow | stream | job"
@@ -108,7 +108,7 @@ def pod_killed_beside_store(name: str) -> str:
 def limiters(names: list[str]) -> None:
     print(f"| limiter | {WORKLOADS} | store killed | pod killed | gossip blocked | `retry-after` |\n" + "|---" * 12 + "|")
     with contextlib.ExitStack() as stack, ThreadPoolExecutor(len(names)) as pool:
-        fleets = [stack.enter_context(Fleet(QUOTUM_PRESET="whole_limit")) for _ in names]
+        fleets = [stack.enter_context(Fleet()) for _ in names]
         urls = [ROWS[name](fleet) for name, fleet in zip(names, fleets)]
         for fleet in fleets:
             fleet.wait()
@@ -118,7 +118,7 @@ def limiters(names: list[str]) -> None:
 def own_row(provider: str, turn: int) -> str:
     """Tests quotum with a provider's counting, or without one, a limit per key."""
     name = f"`provider: {provider}`" if provider else "A key's limit"
-    with Fleet(QUOTUM_PRESET="") as fleet:
+    with Fleet(QUOTUM_LOST_PODS="keep") as fleet:
         fleet.model = "anthropic.claude-sonnet-4-5" if provider == "bedrock" else fleet.model
         urls = [fleet.limited_proxy(provider or "none", not provider) for _ in range(3)]
         fleet.wait()

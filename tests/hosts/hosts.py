@@ -14,13 +14,11 @@ import urllib.request
 from pathlib import Path
 from typing import Any
 
-import guide_steps
 from pods import status_of
 
 QUOTUM, INSTALLED = os.environ["QUOTUM"], Path(os.environ["HOSTS"])
 MODEL, LIMIT, KEY = "gpt-4o", 100_000, "sk-0123456789abcdef0123456789abcdef"
 STARTUP_SECONDS = 600
-PRESET = guide_steps.preset("sidecar")
 
 # Nothing else listens in this namespace, and these ports are below those of outgoing connections.
 _ports = itertools.count(10_000)
@@ -48,7 +46,7 @@ def kill(process: subprocess.Popen[bytes]) -> None:
 
 
 class Fleet(contextlib.ExitStack):
-    """Gateways in front of one upstream address. `pods` of them are or contain quotum, with the guide's preset."""
+    """Gateways in front of one upstream address. `pods` of them are or contain quotum."""
 
     def __init__(self, pods: int = 3, window: int = 60, **variables: str) -> None:
         super().__init__()
@@ -92,7 +90,7 @@ class Fleet(contextlib.ExitStack):
         self.admins.append(admin)
         self.probes.append((admin, "/readyz"))
         own = {"QUOTUM_NODE": f"pod-{number}", "QUOTUM_GOSSIP_LISTEN": self.seeds[number], "QUOTUM_ADMIN_LISTEN": admin}
-        return own | {"QUOTUM_SEEDS": ",".join(self.seeds), "QUOTUM_PRESET": PRESET} | self.variables
+        return own | {"QUOTUM_SEEDS": ",".join(self.seeds)} | self.variables
 
     def proxy(self, deployments: list[dict[str, Any]] | None = None, user_header: str = "") -> str:
         """Starts `quotum serve`. With `user_header`, it requires KEY and counts each user."""
@@ -114,7 +112,7 @@ class Fleet(contextlib.ExitStack):
         limited = {"limits": [{"unit": "tokens", "amount": LIMIT, "window": f"{self.window}s"}]}
         key = {"sha256": hashlib.sha256(KEY.encode()).hexdigest()} | (limited if is_per_key else {})
         deployment = {"model": self.model, "upstream": f"http://{self.upstream}/v1", "provider": provider}
-        proxy = {"listen": new_address(), "callers_file": self.write({"keys": [key]})}
+        proxy = {"listen": new_address(), "callers_file": self.write({"overruns": "prevent", "keys": [key]})}
         config = {"proxy": proxy, "deployments": [deployment | ({"unlimited": True} if is_per_key else limited)]}
         self.start(QUOTUM, "serve", "--config", self.write(config), **self.pod_variables())
         return proxy["listen"]

@@ -25,9 +25,11 @@ from traffic import HOST, REQUESTS, TOKENS, Traffic
 # that delay up to `edge`, by charging both windows. The default of 50 ms would make the verdict depend on the machine.
 EDGE_SECONDS = 2
 
-# For each folder of deploy/, the guide that sets its preset and the file with the marked block. The overlays in
-# deploy/recommended also select Kubernetes discovery, so they cannot test the preset with DNS.
-PRESET_STEPS = {"embedded": ("kubernetes", "kustomization.yaml"), "envoy": ("envoy", "deployment.yaml")}
+# For each folder of deploy/, the file and the lines that set QUOTUM_PODS. Without them, the pods use DNS discovery.
+POD_SELECTORS = {
+    "embedded": ("kustomization.yaml", "      - QUOTUM_PODS=quotum-fleet=quotum\n"),
+    "envoy": ("deployment.yaml", "            - name: QUOTUM_PODS\n              value: app.kubernetes.io/name=ratelimit\n"),
+}
 
 
 @dataclass(frozen=True)
@@ -38,8 +40,8 @@ class Options:
     # The number of pods on a node that belongs to this scenario alone.
     own_node: Literal["none", "one", "all"] = "none"
     workers: int = 1
-    # Whether the preset is set as in the guide. Otherwise the manifests keep their own `keep` and `wait`.
-    has_preset: bool = False
+    # `wait` also makes `keep` the default of lost_pods, so that the limit holds in every fault.
+    first_window: Literal["", "wait"] = ""
     # The chart's gossip.lostPods.
     lost_pods: str = ""
 
@@ -48,10 +50,6 @@ def replace(text: str, old: str, new: str) -> str:
     if old not in text:
         raise Failure(f"The manifest no longer contains `{old}`. Update tests/kubernetes/fleets.py.")
     return text.replace(old, new)
-
-
-def with_discovery(kustomization: str) -> str:
-    return replace(kustomization, "#components:\n#  - kubernetes", "components:\n  - kubernetes")
 
 
 def variables(values: dict[str, object]) -> list[dict[str, str]]:
@@ -123,17 +121,14 @@ class Fleet:
         """Copies a folder of deploy/ and completes it as its kustomization.yaml describes."""
         folder = shutil.copytree(CHECKOUT / "deploy" / name, self.folder / name)
         (folder / "gossip.key").write_text(self.gossip_key)
-        if self.options.has_preset:
-            guide, marked = PRESET_STEPS[name]
-            (folder / marked).write_text(guide_steps.edited(guide, f"deploy/{name}/{marked}"))
-        if self.options.discovery == "kubernetes":
-            file = folder / "kustomization.yaml"
-            file.write_text(with_discovery(file.read_text()))
+        if self.options.discovery == "dns":
+            file, lines = POD_SELECTORS[name]
+            (folder / file).write_text(replace((folder / file).read_text(), lines, ""))
         return folder
 
     def kustomize(self, kustomization: dict, container: dict, pod: dict | None = None) -> None:
         """Applies the kustomization, with further fields for the Deployment's container and pod."""
-        env = {"QUOTUM_ABSENT_FOR": f"{self.options.absent_for}s"}
+        env = {"QUOTUM_ABSENT_FOR": f"{self.options.absent_for}s", "QUOTUM_FIRST_WINDOW": self.options.first_window}
         container = container | {"name": self.deployment, "image": f"{self.image}:local"}
         container["env"] = container.get("env", []) + variables(env)
         spec = {"template": {"spec": (pod or {}) | self.placement() | {"containers": [container]}}}
@@ -154,15 +149,13 @@ class Proxy(Fleet):
         text = replace(text, "https://api.openai.com/v1", f"{self.traffic.upstream_url}\n    edge: {EDGE_SECONDS}s")
         text = replace(text, "100000, window: 60s", f"{REQUESTS * TOKENS}, window: {window}s")
         text = replace(text, "600, window: 60s", f"600, window: {window}s")
-        if self.options.has_preset:
-            text = replace(text, "  first_window: wait\n", "")
-        return replace(text, "\ngossip:\n", f"\ngossip:\n  absent_for: {self.options.absent_for}s\n")
+        return f"{text}gossip:\n  absent_for: {self.options.absent_for}s\n"
 
     def initial_values(self) -> dict:
         values = {
             "image": {"tag": "local"},
             "config": self.config(),
-            "preset": guide_steps.preset("kubernetes") if self.options.has_preset else "",
+            "env": variables({"QUOTUM_FIRST_WINDOW": self.options.first_window}),
             "proxy": {"credentials": self.traffic.api_key},
             "upstream": {"env": {"UPSTREAM_API_KEY": "first"}},
             "discovery": self.options.discovery,
@@ -339,7 +332,9 @@ class BareSidecar(Fleet):
             node.load("quotum")
         limit = {"unit": "tokens", "amount": REQUESTS * TOKENS, "window": f"{self.options.window}s"}
         deployment = {"model": "gpt-4o", "upstream": self.traffic.upstream_url, "api_key": "a", "edge": f"{EDGE_SECONDS}s"}
-        config = {"proxy": {"open": True}, "deployments": [deployment | {"limits": [limit]}]}
+        config: dict = {"proxy": {"open": True}, "deployments": [deployment | {"limits": [limit]}]}
+        if self.options.first_window:
+            config["gossip"] = {"first_window": self.options.first_window}
         self.kubectl("create", "configmap", "quotum", f"--from-literal=quotum.yaml={json.dumps(config)}")
         self.kubectl("create", "secret", "generic", "quotum-admin", f"--from-literal=key={secrets.token_hex(32)}")
         patch = self.copy_manifests("embedded") / "sidecar.yaml"

@@ -17,7 +17,7 @@ from traffic import HOST
 DEPLOYMENT = "deployment/envoy-ratelimit"
 
 # Envoy has two listeners, each with a domain of that name. One has Envoy Gateway's defaults (20 ms, fail open), and the
-# other has the `timeout` and `failClosed` of deploy/envoy/gateway.yaml.
+# other has the `timeout` and `failClosed` of deploy/recommended/envoy-gateway.yaml.
 LISTENERS = ("default", "shipped")
 
 # Domain, then route, then the descriptor's value (empty: one count per value), the unit and the amount.

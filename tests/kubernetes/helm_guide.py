@@ -101,7 +101,7 @@ class Installation:
 
         self.wait_for_new_pods(set())
         if not self.has_everywhere("runs with preset: whole_limit\n"):
-            raise Failure("The pods do not run with the preset alone.")
+            raise Failure("The pods do not run with the default settings.")
 
     def mounted_versions(self) -> str:
         files = ["configmap/quotum", "secret/quotum-callers"]

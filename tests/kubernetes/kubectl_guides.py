@@ -1,4 +1,4 @@
-"""The guides' installations with kubectl, unchanged and without load. Each must give one fleet with the preset."""
+"""The guides' installations with kubectl, unchanged and without load. Each must give one fleet with the default settings."""
 
 import json
 import time
@@ -90,7 +90,7 @@ def check_fleet(namespace: Namespace, container: str) -> None:
     for pod in pods:
         status = namespace.kubectl("exec", pod, "--container", container, "--", "quotum", "status")
         if "runs with preset: whole_limit" not in status.splitlines() or not all(name in status for name in pods):
-            raise Failure(f"{pod} lacks a peer, or does not run with the preset alone:\n{status}")
+            raise Failure(f"{pod} lacks a peer, or does not run with the default settings:\n{status}")
 
 
 def play(name: str, cluster: Cluster, out: Path) -> list[str]:

@@ -1,6 +1,7 @@
 """The list of scenarios, and their concurrent execution on one cluster. `run` starts this beside the control plane."""
 
 import argparse
+import functools
 import sys
 import time
 import traceback
@@ -25,51 +26,53 @@ from traffic import Traffic
 
 Case = tuple[type[Fleet], Callable[..., None], Options]
 
+# For scenarios that need the limit to hold without stored usage, or that time a confirmed death, which a takeover hides.
+waiting = functools.partial(Options, first_window="wait")
+
 DEFAULT: dict[str, Case] = {
     "proxy": (Proxy, scenarios.roll_and_kill, Options(window=20)),
     # Only a window that is longer than the whole rollout can be spent twice by it.
     "embedded": (Embedded, scenarios.roll_and_kill, Options(window=60)),
-    # The manifests' `wait` would hide a library that loses track of the window in a rollout.
-    "embedded-admit": (Embedded, scenarios.roll_and_kill, Options(window=60, has_preset=True)),
-    "rust": (AxumProxy, scenarios.roll_and_kill, Options(window=60, has_preset=True)),
+    "embedded-wait": (Embedded, scenarios.roll_and_kill, waiting(window=60)),
+    "rust": (AxumProxy, scenarios.roll_and_kill, Options(window=60)),
 }
 
 # The slowest come first. Names that end in -api use discovery=kubernetes. `run` installs LiteLLM and Envoy by the prefix.
 LONG: dict[str, Case] = {
     # On a node of its own, LiteLLM's large image is loaded only once. The guide's pods are spread over three nodes.
-    "litellm-rollouts": (LiteLLM, scenarios.rollouts, Options(own_node="all", has_preset=True)),
+    "litellm-rollouts": (LiteLLM, scenarios.rollouts, Options(own_node="all")),
     "litellm-guide": (litellm_guide.ChartValues, litellm_guide.steps, Options(own_node="one")),
     "litellm-sidecar": (Sidecar, scenarios.one_rollout, Options(own_node="all")),
-    "envoy-rollouts": (Envoy, scenarios.rollouts, Options(has_preset=True)),
+    "envoy-rollouts": (Envoy, scenarios.rollouts, Options()),
     "embedded-rollouts": (Embedded, scenarios.rollouts, Options()),
-    "embedded-admit-rollouts": (Embedded, scenarios.rollouts, Options(has_preset=True)),
-    "proxy-rollouts": (Proxy, scenarios.rollouts, Options(window=20, has_preset=True)),
-    "lost-node": (Proxy, scenarios.lost_node, Options(window=20, own_node="one")),
-    "lost-node-api": (Proxy, scenarios.lost_node, Options(window=20, own_node="one", discovery="kubernetes")),
+    "embedded-wait-rollouts": (Embedded, scenarios.rollouts, waiting()),
+    "proxy-rollouts": (Proxy, scenarios.rollouts, Options(window=20)),
+    "lost-node": (Proxy, scenarios.lost_node, waiting(window=20, own_node="one")),
+    "lost-node-api": (Proxy, scenarios.lost_node, waiting(window=20, own_node="one", discovery="kubernetes")),
     "lost-node-reclaim": (Proxy, scenarios.reclaimed_node, Options(window=20, own_node="one", lost_pods="reclaim")),
-    "two-sites": (TwoSites, scenarios.lost_site, Options(window=20, has_preset=True)),
-    "absence-rollout": (Proxy, scenarios.rollout_during_absence, Options(window=20, absent_for=150)),
+    "two-sites": (TwoSites, scenarios.lost_site, Options(window=20)),
+    "absence-rollout": (Proxy, scenarios.rollout_during_absence, waiting(window=20, absent_for=150)),
     "absence-rollout-api": (
         Proxy,
         scenarios.rollout_during_absence,
-        Options(window=20, absent_for=150, discovery="kubernetes"),
+        waiting(window=20, absent_for=150, discovery="kubernetes"),
     ),
     "embedded-workers": (Embedded, scenarios.roll_and_kill, Options(workers=2)),
-    "proxy-total-loss": (Proxy, scenarios.total_loss, Options()),
-    "embedded-total-loss": (Embedded, scenarios.total_loss, Options()),
-    "envoy-total-loss": (Envoy, scenarios.total_loss, Options()),
-    "envoy-force-delete-api": (Envoy, scenarios.force_delete, Options(discovery="kubernetes")),
-    "reused-address": (Proxy, scenarios.reused_address, Options(window=20, own_node="all")),
-    "reused-address-api": (Proxy, scenarios.reused_address, Options(window=20, own_node="all", discovery="kubernetes")),
-    "crash-loop": (Proxy, scenarios.crash_loop, Options(window=20)),
-    "crash-loop-api": (Proxy, scenarios.crash_loop, Options(window=20, discovery="kubernetes")),
-    "sidecar-crash-loop-api": (BareSidecar, scenarios.sidecar_crash_loop, Options(window=20, discovery="kubernetes")),
-    "force-delete": (Proxy, scenarios.force_delete, Options(window=20)),
-    "force-delete-api": (Proxy, scenarios.force_delete, Options(window=20, discovery="kubernetes")),
-    "embedded-force-delete-api": (Embedded, scenarios.force_delete, Options(window=20, discovery="kubernetes")),
+    "proxy-total-loss": (Proxy, scenarios.total_loss, waiting()),
+    "embedded-total-loss": (Embedded, scenarios.total_loss, waiting()),
+    "envoy-total-loss": (Envoy, scenarios.total_loss, waiting()),
+    "envoy-force-delete-api": (Envoy, scenarios.force_delete, waiting(discovery="kubernetes")),
+    "reused-address": (Proxy, scenarios.reused_address, waiting(window=20, own_node="all")),
+    "reused-address-api": (Proxy, scenarios.reused_address, waiting(window=20, own_node="all", discovery="kubernetes")),
+    "crash-loop": (Proxy, scenarios.crash_loop, waiting(window=20)),
+    "crash-loop-api": (Proxy, scenarios.crash_loop, waiting(window=20, discovery="kubernetes")),
+    "sidecar-crash-loop-api": (BareSidecar, scenarios.sidecar_crash_loop, waiting(window=20, discovery="kubernetes")),
+    "force-delete": (Proxy, scenarios.force_delete, waiting(window=20)),
+    "force-delete-api": (Proxy, scenarios.force_delete, waiting(window=20, discovery="kubernetes")),
+    "embedded-force-delete-api": (Embedded, scenarios.force_delete, waiting(window=20, discovery="kubernetes")),
     "helm-keys": (Proxy, scenarios.helm_keys, Options(window=20)),
-    "foreign-key": (Proxy, scenarios.foreign_key, Options(window=20)),
-    "callers-and-tls": (SecuredProxy, scenarios.steady, Options(discovery="kubernetes", has_preset=True)),
+    "foreign-key": (Proxy, scenarios.foreign_key, waiting(window=20)),
+    "callers-and-tls": (SecuredProxy, scenarios.steady, Options(discovery="kubernetes")),
 }
 
 CASES = DEFAULT | LONG

@@ -9,7 +9,6 @@ import urllib.error
 import urllib.request
 from pathlib import Path
 
-import guide_steps
 from fleets import replace
 from images import CHECKOUT
 from judge import report
@@ -37,7 +36,7 @@ def install(namespace: Namespace) -> str:
     values = {
         "image": {"tag": "local"},
         "replicas": 1,
-        "preset": guide_steps.preset("kubernetes"),
+        "discovery": "dns",  # So that only `automountToken` mounts the token.
         "config": json.dumps({"proxy": {"callers_file": "/etc/quotum/callers/callers.yaml"}, "deployments": [deployment]}),
         "gossip": {"key": secrets.token_hex(32)},
         "callers": {"file": callers_file(namespace)},

@@ -84,7 +84,7 @@ def hook_rules(values: dict) -> dict[str, bool]:
         "a key from env fails the hook": passes_hook(values | variables),
         "valid files fail the hook": passes_hook(values),
         "existing Secrets fail the hook": passes_hook(values | existing | {"callers": {"existingSecret": "ours"}}),
-        "the example fails the hook": passes_hook(existing | {"preset": "whole_limit"}),
+        "the example fails the hook": passes_hook(existing),
         "LiteLLM's format fails the hook": passes_hook(existing | {"config": LITELLM}),
         "an invalid config passes": not passes_hook(values | {"config": values["config"].replace("amount", "amout")}),
         "an invalid callers file passes": not passes_hook(values | {"callers": {"file": "keys: [{ sha256: sk-private }]"}}),
@@ -96,7 +96,7 @@ def hook_rules(values: dict) -> dict[str, bool]:
 
 
 def value_rules(values: dict) -> dict[str, bool]:
-    values = values | {"discovery": "kubernetes", "monitoring": {"enabled": True}}
+    values = values | {"monitoring": {"enabled": True}}
     digest = "sha256:" + "ab" * 32
     clients = [{"podSelector": {"matchLabels": {"app": "client"}}}]
     operators = [{"ipBlock": {"cidr": "10.9.0.0/16"}}]

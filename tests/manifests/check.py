@@ -49,11 +49,10 @@ CASES = {
     "default": NEEDED,
     "everything": NEEDED
     | {
-        "discovery": "kubernetes",
         "monitoring": {"enabled": True, "labels": {"release": "prometheus"}},
         "autoscaling": {"enabled": True},
         "usageRecords": {"enabled": True},
-        "config": (CHART / "quotum.yaml").read_text().replace("first_window: wait", "first_window: admit"),
+        "config": (CHART / "quotum.yaml").read_text().replace("amount: 600", "amount: 900"),
         "podAnnotations": {"example.com/team": "platform"},
         "nodeSelector": {"kubernetes.io/arch": "amd64"},
         "tolerations": [{"operator": "Exists"}],
@@ -69,6 +68,7 @@ CASES = {
         "gossip": {"existingSecret": "our-gossip"},
         "proxy": {"existingSecret": "our-proxy"},
         "upstream": {"existingSecret": "our-upstream"},
+        "discovery": "dns",
         "networkPolicy": {"enabled": False},
         "podDisruptionBudget": {"enabled": False},
         "lingerSeconds": 10,
@@ -224,15 +224,32 @@ def site_problems(base: dict) -> list[str]:
         "failover is not applied": "'failover'" in str(documents),
         "a site's gossip is dropped": gossip["from"] == [{"podSelector": policy["spec"]["podSelector"]}, *ranges],
         "the ranges open another port": gossip["ports"] == [{"port": 7946, "protocol": "UDP"}] and "cidr" not in str(others),
-        "the notes lack a site, or warn": north["seed"] in notes(values) and "WARNING" not in notes(values),
-        "the notes do not warn about keep": "--unreachable" in notes(unprotected),
-        "the notes ignore the preset": "WARNING" not in notes(unprotected | {"preset": "whole_limit"}),
-        "the notes ignore the config's preset": "WARNING" not in notes(unprotected | {"config": "preset: whole_limit"}),
-        "the notes ignore an exception": "WARNING" in notes(base | with_sites(WEST, lostPods="keep") | {"preset": "whole_limit"}),
-        "the notes advise Kubernetes discovery": "discovery=kubernetes" not in notes(unprotected),
+        "the notes lack a site": north["seed"] in notes(values),
+        "the notes advise Kubernetes discovery": "discovery=kubernetes" not in notes(values | {"discovery": "dns"}),
     }
     for release in RELEASES:
         kubernetes_validate.validate(policy, release, strict=True)
+    return [problem for problem, holds in rules.items() if not holds]
+
+
+def discovery_problems(values: dict) -> list[str]:
+    """Lists the ways in which a release with these values would use the wrong kind of discovery."""
+
+    def uses_api(documents: list[dict]) -> set[bool]:
+        return {"QUOTUM_PODS" in str(documents), "'Role'" in str(documents)}
+
+    dns = values | {"discovery": "dns"}
+    # `helm upgrade --reuse-values` keeps the defaults of the installed chart.
+    old = (CHART / "values.yaml").read_text().replace('\ndiscovery: ""', "\ndiscovery: dns")
+    rules = {
+        "the default is not Kubernetes discovery": uses_api(render(values)) == {True},
+        "discovery=kubernetes is not the default": render(values | {"discovery": "kubernetes"}) == render(values),
+        "discovery=dns needs the API": uses_api(render(dns)) == {False},
+        "gossip.otherSites does not select DNS": uses_api(render(values | with_sites(WEST))) == {False},
+        "the values of 0.8.0 lose DNS discovery": chart_rules.render_changed(values, "values.yaml", old) == chart_rules.render(dns),
+        "the notes do not advise the API instead of DNS": "discovery=kubernetes" in notes(dns),
+        "the notes advise the default": "discovery=kubernetes" not in notes(values),
+    }
     return [problem for problem, holds in rules.items() if not holds]
 
 
@@ -247,7 +264,7 @@ def uncommented(folder, persistent=False):
     text = (DEPLOY / folder / "kustomization.yaml").read_text()
     unused = "spread" if persistent else "persistent"
     text = re.sub(rf"^#  - .*{unused}.*\n", "", text, flags=re.MULTILINE)
-    return {"kustomization.yaml": re.sub(r"^#(  - |patches:|components:)", r"\1", text, flags=re.MULTILINE)}
+    return {"kustomization.yaml": re.sub(r"^#(  - |components:)", r"\1", text, flags=re.MULTILINE)}
 
 
 def same(folder, kustomize, chart):
@@ -327,7 +344,7 @@ def main():
     check(created == ["quotum-gossip"], f"existing Secrets are replaced: {created}")
 
     platform = {"serviceAccount": {"existing": "ours"}, "platformUser": True, "networkPolicy": {"istioAmbient": True}}
-    adapted = render(NEEDED | platform | {"discovery": "kubernetes"})
+    adapted = render(NEEDED | platform)
     by_kind, spec = {each["kind"]: each for each in adapted}, pod(adapted)["spec"]
     accounts = {spec["serviceAccountName"], by_kind["RoleBinding"]["subjects"][0]["name"]}
     check(accounts == {"ours"} and "ServiceAccount" not in by_kind, "serviceAccount.existing is not used")
@@ -344,7 +361,7 @@ def main():
     check(pod(with_identity)["metadata"]["labels"] == usual | use, "podLabels are not added to the chart's own")
 
     embedded = {"enabled": True, "serviceAccountName": "ours", "podLabels": {"app": "ours"}}
-    by_kind = {each["kind"]: each for each in render(CASES["embedded"] | {"discovery": "kubernetes", "embedded": embedded})}
+    by_kind = {each["kind"]: each for each in render(CASES["embedded"] | {"embedded": embedded})}
     check("ServiceAccount" not in by_kind and by_kind["RoleBinding"]["subjects"][0]["name"] == "ours", "serviceAccountName")
     check(by_kind["ConfigMap"]["data"]["QUOTUM_PODS"] == "app=ours,quotum-fleet=quotum", "QUOTUM_PODS is not podLabels")
 
@@ -352,14 +369,15 @@ def main():
         check("QUOTUM_LOST_PODS" not in str(render(CASES[name])), f"{name}: an upgrade would override gossip.lost_pods")
         reclaiming = str(render(CASES[name] | {"gossip": {"key": KEY, "lostPods": "reclaim"}}))
         check(re.search("QUOTUM_LOST_PODS'(, 'value')?: 'reclaim'", reclaiming), f"{name}: gossip.lostPods is not applied")
+        problems += [f"{name}: {problem}" for problem in discovery_problems(CASES[name])]
         problems += [f"{name} with gossip.otherSites: {problem}" for problem in site_problems(CASES[name])]
     for path in DEPLOY.rglob("*.yaml"):
         text = path.read_text()
         check("fsGroup:" not in text or "fsGroupChangePolicy: OnRootMismatch" in text, f"{path} lacks fsGroupChangePolicy")
         check("name: QUOTUM_PODS" not in text or "name: QUOTUM_CONTAINER" in text, f"{path} lacks QUOTUM_CONTAINER")
 
-    applied = ("deployment.yaml", "services.yaml", "poddisruptionbudget.yaml", "networkpolicy.yaml", "kubernetes/rbac.yaml")
-    for file in (*applied, "gateway.yaml"):
+    applied = yaml.safe_load((DEPLOY / "envoy/kustomization.yaml").read_text())["resources"]
+    for file in (*applied, "../recommended/envoy-gateway.yaml"):
         for document in yaml.safe_load_all((DEPLOY / "envoy" / file).read_text()):
             for release in RELEASES:
                 try:
@@ -383,7 +401,7 @@ def main():
         old_cluster = chart_rules.render_for("v1.26.15", NEEDED | {"configCheck": {"enabled": False}})
         check(*same("deploy/", base, without_checksum(old_cluster)))
         asked = kustomized(".", files | uncommented("."))
-        check(*same("deploy/kubernetes", asked, without_checksum(render(NEEDED | {"discovery": "kubernetes"}))))
+        check(*same("deploy/spread", asked, without_checksum(render(NEEDED))))
         monitoring = kustomized("monitoring", {})
         everything = render(NEEDED | {"monitoring": {"enabled": True}})
         everything += render(CASES["embedded"] | {"monitoring": {"enabled": True}})
@@ -392,22 +410,15 @@ def main():
         of_chart = [document for document in everything if identity(document) in map(identity, monitoring)]
         check(*same("deploy/monitoring", monitoring, of_chart))
         check(*same("deploy/embedded", kustomized("embedded", files), render(CASES["embedded"])))
-        asked = kustomized("embedded", files | uncommented("embedded"))
-        check(*same("deploy/embedded/kubernetes", asked, render(CASES["embedded"] | {"discovery": "kubernetes"})))
         asked = kustomized("envoy", files | uncommented("envoy"))
-        check(("ServiceAccount", pod(asked)["spec"]["serviceAccountName"]) in map(identity, asked), "deploy/envoy/kubernetes")
+        check(("ServiceAccount", pod(asked)["spec"]["serviceAccountName"]) in map(identity, asked), "deploy/envoy lacks its account")
         asked = kustomized(".", files | uncommented(".", persistent=True))
-        of_chart = render(NEEDED | {"discovery": "kubernetes", "persistence": {"enabled": True}})
+        of_chart = render(NEEDED | {"persistence": {"enabled": True}})
         check(*same("deploy/persistent", asked, without_checksum(of_chart)))
         asked = kustomized("envoy", files | uncommented("envoy", persistent=True))
         problems += [f"deploy/envoy with deploy/persistent: {problem}" for problem in volume_problems(asked)]
-        objects = kustomized("litellm", {"../embedded/gossip.key": KEY})
+        objects = overlays.follow("litellm", "recommended/embedded")
         problems += [f"deploy/litellm: {problem}" for problem in litellm_values.problems(objects, monitoring, RELEASES)]
-        recommended = overlays.follow("litellm", "recommended/embedded")
-        for each in *objects, *recommended:
-            for name in installations.VARIABLES | {"gossip.key"}:
-                each.get("data", {}).pop(name, None)
-        check(not differences(objects, recommended), "LiteLLM's overlay differs from deploy/litellm beyond the preset")
         problems += installations.problems(render)
         problems += overlays.problems(RELEASES)
     problems += chart_rules.problems(CASES["callers-and-tls"])

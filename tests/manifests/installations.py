@@ -68,7 +68,7 @@ def with_helm(helm: Helm) -> Iterator[Installation]:
     yield rendered("kubernetes: Helm", helm(values))
     site = yaml.safe_load(blocks("several-clusters", "text")[0])
     site["gossip"] = values["gossip"] | site["gossip"]
-    yield rendered("several-clusters: Helm", helm(values | site | {"discovery": "dns"}))
+    yield rendered("several-clusters: Helm", helm(values | site))
 
 
 def with_kubectl() -> Iterator[Installation]:
@@ -90,11 +90,9 @@ def without_a_cluster() -> Iterator[Installation]:
     guides = re.findall(r"\(([\w-]+)\.md\)", page("SUMMARY").split("# Reference")[0])
     gateway = yaml.safe_load(blocks("gateway", "yaml")[0])
     for guide in ["../README", *guides]:
-        if guide == "kubernetes":  # Its config gets the preset from Helm.
+        if guide == "kubernetes":  # Its config is checked with its installations.
             continue
         files, variables = blocks(guide, "yaml"), assigned("".join(blocks(guide, "console")))
-        if ".preset(Preset::WholeLimit)" in (ROOT / f"docs/{guide}.md").read_text():  # A Rust program sets it in its code.
-            variables = {**variables, "QUOTUM_PRESET": "whole_limit"}
         configs = [text for text in files if re.search(r"^(deployments|rls):", text, re.M)]
         if "(gateway.md#run-it-on-one-machine)" in page(guide):  # Its steps replace sections of that example's config.
             configs = [yaml.safe_dump(gateway | yaml.safe_load(config)) for config in configs]
@@ -102,10 +100,7 @@ def without_a_cluster() -> Iterator[Installation]:
             yield Installation(f"{guide}: config {number}", config, variables, "".join(files))
         if "QUOTUM_SEEDS" in variables and not configs:
             yield Installation(f"{guide}: exports", variables=variables)
-    (override,) = re.findall(r"^cp (\S+) compose.override.yaml", page("without-kubernetes"), re.M)
-    variables = {}
-    for file in "compose.yaml", override:
-        variables |= load(f"compose/{file}")["services"]["quotum"]["environment"]
+    variables = load("compose/compose.yaml")["services"]["quotum"]["environment"]
     yield Installation("without-kubernetes: Compose", (ROOT / "deploy/compose/config/quotum.yaml").read_text(), variables)
     for script in sorted(ROOT.glob("examples/*/run")):
         texts = {file.stem: file.read_text() for file in script.parent.glob("*.yaml")}
@@ -147,17 +142,14 @@ def problems(helm: Helm) -> Iterator[str]:
     installations = [*with_helm(helm), *with_kubectl(), *without_a_cluster()]
     for each in installations:
         yield from compare(each, WHOLE_LIMIT | ({"lost_pods": "reclaim"} if each.name in RECLAIMING else {}))
+        if "whole_limit" in each.config + str(each.variables):
+            yield f"{each.name} sets whole_limit, which is the default"
     yield from (f"{name} was not found" for name in RECLAIMING - {each.name for each in installations})
     print(f"checked the settings of {len(installations)} installations in the guides and examples")
 
-    unedited = NEVER_EXCEED | {"on_silence": "fair_share", "reserve": "auto"}
     for mode in {"proxy": {"credentials": "a"}}, {"embedded": {"enabled": True}}:
-        for preset, expected in {"whole_limit": WHOLE_LIMIT, "never_exceed": NEVER_EXCEED, "": unedited}.items():
+        for preset, expected in {"whole_limit": WHOLE_LIMIT, "never_exceed": NEVER_EXCEED, "": WHOLE_LIMIT}.items():
             for lost_pods in "", "reclaim":
                 values = mode | {"preset": preset, "gossip": {"key": "0" * 64, "lostPods": lost_pods}}
                 exception = {"lost_pods": lost_pods} if lost_pods else {}
                 yield from compare(rendered(f"the chart with {values}", helm(values)), expected | exception)
-
-    for guide, start, preset in ("python", "= Limiter(", '"whole_limit"'), ("embedding", "= Builder::", "Preset::WholeLimit"):
-        lines = page(guide).splitlines()
-        yield from (f"{guide}: `{line}` lacks the preset" for line in lines if start in line and preset not in line)

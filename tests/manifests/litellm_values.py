@@ -23,7 +23,7 @@ def pod_rules(values: dict, patch: dict, objects: dict[str, dict]) -> dict[str, 
     selector = ",".join(f"{name}={value}" for name, value in gateway["podLabels"].items())
     grace = "terminationGracePeriodSeconds"
     return {
-        "a new fleet rejects live traffic": objects["ConfigMap"]["data"]["QUOTUM_FIRST_WINDOW"] == "admit",
+        "a new fleet rejects live traffic": "QUOTUM_FIRST_WINDOW" not in objects["ConfigMap"]["data"],
         "the Service selects other pods": objects["Service"]["spec"]["selector"] == gateway["podLabels"],
         "QUOTUM_PODS selects other pods": objects["ConfigMap"]["data"]["QUOTUM_PODS"] == selector,
         "another component has the fleet's label": "quotum-fleet" not in str(values | {"gateway": None}),

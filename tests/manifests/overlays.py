@@ -11,7 +11,7 @@ import kubernetes_validate
 import yaml
 from chart_rules import one, selects
 
-from guide_steps import ROOT, blocks, edited
+from guide_steps import ROOT, blocks
 
 REGISTRY = "registry.test"
 FUNCTIONS = """
@@ -103,14 +103,10 @@ def sidecar_rules(workload: dict, monitors: list[dict]) -> dict[str, bool]:
 
 
 def gateway_rules(monitors: list[dict]) -> dict[str, bool]:
-    text = edited("envoy", "deploy/envoy/gateway.yaml").replace("registry.example.com", REGISTRY)
-    original = list(yaml.safe_load_all(text))
-    copy = follow("envoy", "sed -e", "sed -e /matchLabelKeys/d -e")
-
+    old_cluster = gateway_settings(follow("envoy", "sed -e", "sed -e /matchLabelKeys/d -e"))
     pod = gateway_settings(follow("envoy", "sed -e"))["provider"]["kubernetes"]["rateLimitDeployment"]["pod"]
     return {
-        "the settings differ from deploy/envoy/gateway.yaml": gateway_settings(copy) == gateway_settings(original),
-        "the objects differ from deploy/envoy/gateway.yaml": copy[1:] == original[1:],
+        "Kubernetes 1.26 gets matchLabelKeys": "matchLabelKeys" not in str(old_cluster),
         "a rollout counts the old pods": all("matchLabelKeys" in each for each in pod["topologySpreadConstraints"]),
         "no monitor selects it": any(selects(each["selector"], {"metadata": pod}) for each in monitors),
     }

@@ -3,20 +3,7 @@ The proxy's configuration and the optional files that go with it. A `has` templa
 The parentheses in (.Values.tls) allow for `helm upgrade --reuse-values` from a release without these values.
 */}}
 {{- define "quotum.config" -}}
-{{- .Values.config | default (include "quotum.config.example" .) -}}
-{{- end -}}
-
-{{/*
-The chart's quotum.yaml. Its `first_window: wait` would override a preset, so a preset removes that line, the comments
-around it, and the `gossip` section if nothing else is in it.
-*/}}
-{{- define "quotum.config.example" -}}
-{{- $text := .Files.Get "quotum.yaml" -}}
-{{- if .Values.preset -}}
-{{- $text = regexReplaceAll `(?m)^(  #.*\n)*  first_window: wait\b.*\n(  #.*\n)*` $text "" -}}
-{{- $text = regexReplaceAll `(?m)^gossip:\s*\n(\w)` $text "${1}" -}}
-{{- end -}}
-{{- $text -}}
+{{- .Values.config | default (.Files.Get "quotum.yaml") -}}
 {{- end -}}
 
 {{/* Takes the context and a path. True if the configuration has the path outside a comment. */}}

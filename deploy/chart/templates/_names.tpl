@@ -53,6 +53,11 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{- (.Values.tls).existingSecret | default (printf "%s-tls" (include "quotum.name" .)) -}}
 {{- end -}}
 
+{{/* An API server lists only its own cluster's pods, so several sites need DNS. */}}
+{{- define "quotum.discovery" -}}
+{{- .Values.discovery | default (empty .Values.gossip.otherSites | ternary "kubernetes" "dns") -}}
+{{- end -}}
+
 {{/* The names that pods use for peer discovery: this release's, then those of the other sites. */}}
 {{- define "quotum.seeds" -}}
 {{ include "quotum.name" . }}-headless:7946

@@ -11,13 +11,11 @@ data:
   QUOTUM_GOSSIP_KEY_FILE: /etc/quotum/gossip/gossip.key
   {{- with .Values.preset }}
   QUOTUM_PRESET: {{ . }}
-  {{- else }}
-  QUOTUM_FIRST_WINDOW: wait
   {{- end }}
   {{- with .Values.gossip.lostPods }}
   QUOTUM_LOST_PODS: {{ . }}
   {{- end }}
-  {{- if eq .Values.discovery "kubernetes" }}
+  {{- if eq (include "quotum.discovery" .) "kubernetes" }}
   QUOTUM_PODS: {{ include "quotum.pods" . | quote }}
   {{- end }}
   {{- else }}

@@ -68,7 +68,7 @@ spec:
       {{- end }}
     spec:
       serviceAccountName: {{ with (.Values.serviceAccount).existing }}{{ quote . }}{{ else }}{{ include "quotum.name" . }}{{ end }}
-      automountServiceAccountToken: {{ or (eq .Values.discovery "kubernetes") (.Values.serviceAccount).automountToken | default false }}
+      automountServiceAccountToken: {{ or (eq (include "quotum.discovery" .) "kubernetes") (.Values.serviceAccount).automountToken | default false }}
       enableServiceLinks: false
       terminationGracePeriodSeconds: {{ add .Values.lingerSeconds .Values.drainSeconds 15 }}
       {{- include "quotum.pod" . | trim | nindent 6 }}
@@ -94,7 +94,7 @@ spec:
           {{- include "quotum.container" . | nindent 10 }}
           args: ["serve"]
           env:
-            {{- if eq .Values.discovery "kubernetes" }}
+            {{- if eq (include "quotum.discovery" .) "kubernetes" }}
             - name: QUOTUM_PODS
               value: app.kubernetes.io/name={{ include "quotum.application" . }},app.kubernetes.io/instance={{ .Release.Name }}
             - name: QUOTUM_CONTAINER

@@ -1,4 +1,4 @@
-{{- if eq .Values.discovery "kubernetes" }}
+{{- if eq (include "quotum.discovery" .) "kubernetes" }}
 {{- if and .Values.embedded.enabled (not .Values.embedded.serviceAccountName) }}
 apiVersion: v1
 kind: ServiceAccount
@@ -35,6 +35,5 @@ subjects:
     name: {{ .Values.embedded.serviceAccountName | default (include "quotum.name" .) | quote }}
     {{- else }}
     name: {{ with (.Values.serviceAccount).existing }}{{ quote . }}{{ else }}{{ include "quotum.name" . }}{{ end }}
-    namespace: {{ .Release.Namespace }}
     {{- end }}
 {{- end }}

@@ -1,8 +1,4 @@
 # The replicas reload the deployments within 5 s of a change.
-# ../recommended.yaml overrides the `gossip` section.
-gossip:
-  first_window: wait
-  lost_pods: reclaim
 proxy:
   credentials_file: /run/secrets/credentials
   drain: 100s

@@ -1,11 +1,9 @@
-# The proxy with the preset whole_limit, Kubernetes discovery and a callers file. docs/kubernetes.md shows how to add
-# your image, the ConfigMap quotum, and the Secrets quotum-gossip, quotum-callers and quotum-upstream.
+# The proxy with a callers file. docs/kubernetes.md shows how to add your image, the ConfigMap quotum, and the Secrets
+# quotum-gossip, quotum-callers and quotum-upstream.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
   - ../../base
-components:
-  - ../../kubernetes
 patches:
   - patch: |
       apiVersion: apps/v1
@@ -17,8 +15,6 @@ patches:
           spec:
             containers:
               - name: quotum
-                env:
-                  - { name: QUOTUM_PRESET, value: whole_limit }
                 volumeMounts:
                   - { name: callers, mountPath: /etc/quotum/callers, readOnly: true }
             volumes:

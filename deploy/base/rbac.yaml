@@ -1,17 +1,11 @@
 # Permission to list and watch the pods of this namespace, and nothing else.
-apiVersion: v1
-kind: ServiceAccount
-metadata:
-  name: ratelimit
-  labels:
-    app.kubernetes.io/name: ratelimit
----
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
-  name: ratelimit
+  name: quotum
   labels:
-    app.kubernetes.io/name: ratelimit
+    app.kubernetes.io/name: quotum
+    app.kubernetes.io/instance: quotum
 rules:
   - apiGroups: [""]
     resources: ["pods"]
@@ -20,13 +14,14 @@ rules:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
-  name: ratelimit
+  name: quotum
   labels:
-    app.kubernetes.io/name: ratelimit
+    app.kubernetes.io/name: quotum
+    app.kubernetes.io/instance: quotum
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
-  name: ratelimit
+  name: quotum
 subjects:
   - kind: ServiceAccount
-    name: ratelimit
+    name: quotum

@@ -1,12 +1,4 @@
 # Permission to list and watch the pods of this namespace, and nothing else.
-apiVersion: v1
-kind: ServiceAccount
-metadata:
-  name: quotum
-  labels:
-    app.kubernetes.io/name: quotum
-    app.kubernetes.io/instance: quotum
----
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:

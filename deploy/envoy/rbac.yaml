@@ -2,10 +2,9 @@
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
-  name: quotum
+  name: ratelimit
   labels:
-    app.kubernetes.io/name: quotum
-    app.kubernetes.io/instance: quotum
+    app.kubernetes.io/name: ratelimit
 rules:
   - apiGroups: [""]
     resources: ["pods"]
@@ -14,15 +13,13 @@ rules:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
-  name: quotum
+  name: ratelimit
   labels:
-    app.kubernetes.io/name: quotum
-    app.kubernetes.io/instance: quotum
+    app.kubernetes.io/name: ratelimit
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
-  name: quotum
+  name: ratelimit
 subjects:
   - kind: ServiceAccount
-    name: quotum
-    namespace: default # Set this to the namespace that you install into.
+    name: ratelimit
