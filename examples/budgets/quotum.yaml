@@ -1,4 +1,3 @@
-preset: whole_limit
 proxy: { callers_file: callers.yaml }
 deployments:
   - id: openai

@@ -1,2 +1,1 @@
-preset: whole_limit
 rls: { rules: rules.yaml, listen: "127.0.0.1:8080", http: "127.0.0.1:0" }

@@ -1,4 +1,3 @@
-preset: whole_limit
 deployments:
   - id: openai
     model: gpt-4o

@@ -1,4 +1,3 @@
-preset: whole_limit
 gossip:
   # One DNS name for each site. In a real fleet, each name lists all pods of one cluster.
   seeds: ["localhost:7950", "localhost:7951"]

@@ -72,7 +72,7 @@ litellm_pods() {
 # The report starts with an empty line, which the page leaves out.
 verified_fleet() {
     echo "deployments: [{ model: test, upstream: 'http://127.0.0.1:4010/v1', limits: [{ unit: tokens, amount: 100k, window: 60s }] }]" >quotum.yaml
-    QUOTUM_PRESET=whole_limit three_pods
+    three_pods
     eval "$(block console 1) --kind fixed --workload fits,burst,stream" 2>>log | sed '1{/^$/d}'
     return "${PIPESTATUS[0]}"
 }
