@@ -10,7 +10,7 @@ use axum::body::{Body, to_bytes};
 use axum::http::{Request, header};
 use axum::routing::post;
 use quotum::layer::{LimitLayer, OpenAiChat};
-use quotum::{Limiter, Preset, Quota};
+use quotum::{Limiter, Quota};
 use tower::ServiceExt;
 
 /// A mock model that replies with one word. Replace it with your own handler.
@@ -35,7 +35,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
 /// Returns an error if the limiter cannot be built or a response cannot be read.
 pub(crate) async fn run() -> Result<Vec<String>, Box<dyn Error>> {
     let quotas = [Quota::tokens(1_000).per_minute()];
-    let limiter = Limiter::builder().preset(Preset::WholeLimit).deployment("gpt-4o", quotas).build()?;
+    let limiter = Limiter::builder().deployment("gpt-4o", quotas).build()?;
     let limit = LimitLayer::new(OpenAiChat, limiter.handle("gpt-4o")?);
     let router: Router = Router::new().route("/v1/chat/completions", post(chat).layer(limit));
 

@@ -6,7 +6,7 @@ use axum::http::{StatusCode, Uri, header};
 use axum::{Extension, Router, extract::Request, response::IntoResponse, routing::post};
 use hyper_util::{client::legacy::Client, rt::TokioExecutor};
 use quotum::layer::{Deployment, NotSent, OpenAiChat, Provider, Route};
-use quotum::{Builder, Pod, Preset, Quota, Unit};
+use quotum::{Builder, Pod, Quota, Unit};
 use rustls::crypto::ring;
 
 #[tokio::main]
@@ -16,7 +16,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let window = Duration::from_secs(var("WINDOW_SECONDS", "60").parse()?);
     let provider = Provider::OpenAi; // Decides the kind of window, and how a request counts.
     let quotas = provider.quotas([Quota::new(Unit::Tokens, var("TOKENS", "100000").parse()?, window)?]);
-    let limiter = Builder::from_env()?.preset(Preset::WholeLimit).deployment("gpt-4o", quotas).build()?;
+    let limiter = Builder::from_env()?.deployment("gpt-4o", quotas).build()?;
     let users = limiter.callers("user", [Quota::new(Unit::Tokens, var("USER_TOKENS", "20000").parse()?, window)?])?;
     let pod = Pod::from_env(&limiter).await?; // Serves the probes, metrics and status page at QUOTUM_ADMIN_LISTEN.
 

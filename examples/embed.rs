@@ -3,11 +3,10 @@
 //!
 //! `cargo run --example embed --no-default-features`
 
-use quotum::{Claim, Denied, Limiter, Preset, Quota};
+use quotum::{Claim, Denied, Limiter, Quota};
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let limiter = Limiter::builder()
-        .preset(Preset::WholeLimit)
         .deployment("gpt-4o-eastus", [Quota::tokens(5_000).per_minute(), Quota::requests(600).per_minute()])
         .build()?;
     let handle = limiter.handle("gpt-4o-eastus")?;

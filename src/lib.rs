@@ -19,12 +19,12 @@
 #![cfg_attr(feature = "pod", doc = "```no_run")]
 #![cfg_attr(not(feature = "pod"), doc = "```ignore")]
 //! use axum::{Router, routing::post};
-//! use quotum::{Builder, Pod, Preset, Quota, layer::OpenAiChat};
+//! use quotum::{Builder, Pod, Quota, layer::OpenAiChat};
 //!
 //! #[tokio::main]
 //! async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //!     let quotas = [Quota::tokens(100_000).per_minute()];
-//!     let limiter = Builder::from_env()?.preset(Preset::WholeLimit).deployment("gpt-4o", quotas).build()?;
+//!     let limiter = Builder::from_env()?.deployment("gpt-4o", quotas).build()?;
 //!     let pod = Pod::from_env(&limiter).await?; // Joins the pods in QUOTUM_SEEDS.
 //!     let limit = pod.layer(OpenAiChat, limiter.handle("gpt-4o")?);
 //!
@@ -55,7 +55,7 @@
 //!
 //! | to | use |
 //! |---|---|
-//! | Define limits | [`Builder`], with a [`Quota`] for each limit and a [`Preset`]. It builds the [`Limiter`]. |
+//! | Define limits | [`Builder`], with a [`Quota`] for each limit. It builds the [`Limiter`]. |
 //! | Share them between pods | `Pod`, with the feature `pod` |
 //! | Limit an HTTP service | `Pod::layer`, with `Deployment`, `Provider` and `Route` from the module `layer` |
 //! | Limit any other call | [`Handle::acquire`], which takes a [`Claim`] and returns a [`Permit`] |
@@ -72,12 +72,12 @@
 //!
 #![cfg_attr(feature = "pod", doc = "```")]
 #![cfg_attr(not(feature = "pod"), doc = "```ignore")]
-//! use quotum::{Budget, Builder, Claim, Pod, Preset, Quota, Usd, Zone};
+//! use quotum::{Budget, Builder, Claim, Pod, Quota, Usd, Zone};
 //!
 //! #[tokio::main]
 //! async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //!     let quotas = [Quota::tokens(100_000).per_minute()];
-//!     let builder = Builder::from_env()?.preset(Preset::WholeLimit).deployment("gpt-4o", quotas);
+//!     let builder = Builder::from_env()?.deployment("gpt-4o", quotas);
 //!     let limiter = builder.max_parallel_requests("gpt-4o", 8).build()?;
 //!     let users = limiter.callers("user", [Quota::tokens(20_000).per_minute()])?;
 //!     let budgets = limiter.budgets("user", [Budget::usd(200).per_month(Zone::UTC)])?;
@@ -120,7 +120,7 @@
 //! Python package and tests, and may change in any release.
 //!
 //! The settings [`Policy`], `Metering` and `ClusterConfig` may gain fields. Build them from an existing value, as
-//! in `Policy { edge, ..Preset::WholeLimit.policy() }`.
+//! in `Policy { edge, ..Policy::default() }`.
 //!
 //! # Design
 //!
@@ -132,8 +132,8 @@
 //! and bounded counters (Balegas et al. 2015). The quota that a replica owns is called its *rights*. A replica spends
 //! only its own rights, so lost or late messages cannot push the fleet over the limit. The fast path is one
 //! compare-and-swap. A replica that has too little for a request asks a peer for more, and queues the request for a few
-//! milliseconds. With [`Preset::WholeLimit`], the replicas also take over the rights of one that has gone silent. If
-//! that one is only cut off, its rights can be spent twice.
+//! milliseconds. The replicas also take over the rights of one that has gone silent. If that one is only cut off, its
+//! rights can be spent twice, which [`Preset::NeverExceed`] prevents.
 //!
 //! `ARCHITECTURE.md` gives an overview of the code. `docs/guarantees.md` lists each guarantee and the simulation that
 //! tests it.
@@ -224,7 +224,7 @@ pub use limiter::journal::fuzz::{usage_log as fuzz_usage_log, usage_message as f
 #[doc(hidden)]
 pub use message::debt::fuzz as fuzz_debt_message;
 #[doc(hidden)]
-pub use message::recount::fuzz as fuzz_recount_message;
+pub use message::history::fuzz as fuzz_history_message;
 #[doc(hidden)]
 pub use message::savings::fuzz as fuzz_savings_message;
 #[doc(hidden)]

@@ -161,8 +161,8 @@ fn any_savings_message_is_decoded_or_rejected() {
 }
 
 #[test]
-fn any_recount_message_is_decoded_or_rejected() {
-    replay_and_mutate("recount_message", decoders::recount_message);
+fn any_history_message_is_decoded_or_rejected() {
+    replay_and_mutate("history_message", decoders::history_message);
 }
 
 #[test]

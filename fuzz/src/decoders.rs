@@ -319,9 +319,9 @@ pub fn slots_message(bytes: &[u8]) {
     quotum::fuzz_slots_message(bytes);
 }
 
-/// Decodes a message of a recount.
-pub fn recount_message(bytes: &[u8]) {
-    quotum::fuzz_recount_message(bytes);
+/// Decodes a message about the history of long windows.
+pub fn history_message(bytes: &[u8]) {
+    quotum::fuzz_history_message(bytes);
 }
 
 /// Decodes a message about a caller's debt.

@@ -10,6 +10,6 @@ pub(crate) struct Days {
     pub(crate) bursts: Vec<Micros>,
     /// The times after which a client does so as soon as the rest of the day must be usable.
     pub(crate) probes: Vec<Micros>,
-    /// Processes that start in this period neither send nor read the messages of a recount, as with `keep`.
-    pub(crate) without_recounts: Range<Micros>,
+    /// Processes that start in this period neither send nor read the messages about the history, as with `keep`.
+    pub(crate) without_history: Range<Micros>,
 }

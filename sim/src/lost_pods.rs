@@ -2,16 +2,14 @@
 
 use std::ops::Range;
 
+use quotum::ledger::LostPods;
+
 use crate::Micros;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Losses {
-    /// The n-th process has `lost_pods: reclaim` if bit n modulo 64 is set.
-    pub(crate) reclaiming: u64,
-    /// Whether every process has `lost_pods: failover` instead.
-    pub(crate) failover: bool,
-    /// The address numbers of pods that are cut off while they serve. All others together must stay within the limit.
-    pub(crate) cut_off: Vec<usize>,
+    /// The setting of all pods in a plan without a preset.
+    pub(crate) lost_pods: LostPods,
     /// How many halves of its limit a caller may get extra.
     pub(crate) extra_halves: u64,
     /// Whether every new pod can reach its peers, and so must be ready after `patience` and the lead time.

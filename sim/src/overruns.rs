@@ -26,7 +26,7 @@ impl Overruns {
 /// The line of the callers file. The default has none.
 impl fmt::Display for Overruns {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if *self == Self::Repay { "overruns: repay\n" } else { "" })
+        f.write_str(if *self == Self::Repay { "" } else { "overruns: prevent\n" })
     }
 }
 

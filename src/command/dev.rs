@@ -156,9 +156,6 @@ async fn start_once(options: &Options, folder: &Folder) -> Result<Option<Vec<Pod
         let mut variables: Vec<_> =
             std::env::vars_os().filter(|(name, _)| !name.to_str().is_some_and(is_setting)).collect();
         variables.push(("QUOTUM_STATE_DIR".into(), folder.path.join(&name).into()));
-        if options.config.is_none() {
-            variables.push(("QUOTUM_PRESET".into(), "whole_limit".into()));
-        }
         if std::env::var_os("RUST_LOG").is_none() {
             variables.push(("RUST_LOG".into(), "warn".into()));
         }

@@ -139,7 +139,7 @@ mod help {
 Flags override environment variables, which override the config file. An empty variable counts as unset.
 
 These variables have no flag. The config field that each one sets is in parentheses.
-  QUOTUM_PRESET        Set to whole_limit or never_exceed to select a set of defaults (preset) [default: unset]
+  QUOTUM_PRESET        Set to never_exceed to stay within limits even during failures (preset) [default: whole_limit]
   QUOTUM_DRY_RUN       Set to true to count all limits, but enforce none [default: false]
   QUOTUM_LINGER        How long to keep accepting requests after SIGTERM (proxy.linger) [default: 0s]
   QUOTUM_DRAIN         How long to wait for open requests at shutdown (proxy.drain) [default: no limit]
@@ -151,7 +151,7 @@ These variables have no flag. The config field that each one sets is in parenthe
   QUOTUM_UPSTREAM_HTTP Set to 1.1 to turn HTTP/2 to upstreams off (proxy.upstream_http) [default: auto]
   QUOTUM_PRICES_FILE   Model prices in LiteLLM's format, for budgets (prices_file) [default: none]
   QUOTUM_USAGE_LOG     Output of usage records: stdout or a file (proxy.usage_log) [default: none]
-  QUOTUM_PARALLEL      Set to fleet to apply LiteLLM's max_parallel_requests across all pods [default: not enforced]
+  QUOTUM_PARALLEL      Set to fleet to apply LiteLLM's max_parallel_requests across all pods [default: on each pod]
   QUOTUM_OVERRUNS      Only for the LiteLLM callback. The proxy warns, and uses `overruns` in its callers file
   QUOTUM_GOSSIP_INTERVAL  How often a pod sends to its peers (gossip.interval) [default: 100ms]
   QUOTUM_FIRST_WINDOW  Whether a new fleet admits requests in its first window (gossip.first_window) [default: admit]
@@ -178,8 +178,8 @@ Exit codes: 0 quotum enforced the limit and no request failed; 1 the limit was e
 failed, or the demo could not run; 64 invalid flags; 130 or 143 interrupted.";
 
     pub(crate) const DEV: &str = "\
-The pods share the limits in the config file and reload it when it changes. Without a file, they serve a fake provider
-with `preset: whole_limit`. They all stop when this command exits.
+The pods share the limits in the config file and reload it when it changes. Without a file, they serve a fake provider.
+They all stop when this command exits.
 
 Exit codes: 0 stopped by a signal; 64 invalid flags; 69 the address is in use; 1 the pods failed to start.";
 
@@ -443,7 +443,7 @@ async fn serve(serve: Serve) -> ExitCode {
     }
 
     let flags = Flags {
-        running_preset: None,
+        running: None,
         node: serve.node,
         cluster: serve.cluster,
         gossip_listen: serve.gossip_listen,

@@ -113,7 +113,7 @@ pub(super) fn first_window_warnings(name: &str, config: &super::Config) -> Vec<S
         Some(format!(
             "{name}: with first_window: wait, a new fleet rejects every request to `{}` ({quota}) for up to {}{later}. \
              To serve at once, start it with QUOTUM_FIRST_WINDOW=admit (gossip.first_window), which counts the window \
-             from zero.",
+             from zero. Unless you set lost_pods, add QUOTUM_LOST_PODS=keep.",
             deployment.id,
             hours_and_minutes(longest)
         ))

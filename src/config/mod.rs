@@ -41,7 +41,7 @@ pub(crate) use self::model::key_issuers::{OriginProviders, key_issuer};
 pub use self::model::listen::{Listen, Tls};
 pub(crate) use self::model::native_api::GEMINI_ON_VERTEX;
 pub use self::model::network::{Network, UpstreamTls};
-pub use self::model::pod::{Bounds, Config, Flags, Gossip, Proxy};
+pub use self::model::pod::{Bounds, Config, Flags, Gossip, Proxy, Running};
 pub use self::model::problem::{ConfigError, Problem};
 pub use self::model::records::RecordsTarget;
 pub use self::model::scalar::Secret;

@@ -13,7 +13,7 @@ use crate::layer::Reserve;
 use crate::layer::parts::Overruns;
 use crate::ledger::{FirstWindow, LostPods, OnSilence};
 use crate::pod::{alone, preset};
-use crate::protocols::deployments::recount::is_recounted;
+use crate::protocols::deployments::history::is_long_fixed;
 use crate::quota::WindowKind;
 use crate::{Mode, Quota, Unit};
 
@@ -22,6 +22,7 @@ const SMALL_REQUEST_PERCENT: u64 = 2;
 
 const LONG_LIMITS: &str = "budgets and callers' windows of over a minute";
 const SLOTS: &str = "max_parallel_requests holds, except in a partition or a stall of over 4 s.";
+const KEEP: &str = "A lost pod's share stays unused until it returns or is confirmed dead (lost_pods: keep).";
 const ENVOY: &str = "Envoy's rules hold like callers' limits, but Envoy fails open without failure_mode_deny: true.";
 
 /// Returns the promises, followed by any warning. With `is_complete`, the files that the config names have been read.
@@ -37,7 +38,7 @@ pub(super) fn describe(name: &str, config: &Config, is_complete: bool) -> Vec<St
         if takes_over(config) {
             sentences.push(takeover(config, limits.may_be_long));
         } else {
-            sentences.push(lost_pod(config, limits.may_be_long || limits.has_slots));
+            sentences.push(KEEP.to_owned());
             sentences.extend(lost_day(config));
         }
     } else {
@@ -51,11 +52,8 @@ pub(super) fn describe(name: &str, config: &Config, is_complete: bool) -> Vec<St
 
     let fleet =
         if config.gossip.seeds == Seeds::Alone { "once gossip.seeds connects the pods" } else { "for its fleet" };
-    let preset = config.preset.map(|preset| preset::describe(preset.name(), &config.choices().exceptions(preset)));
-    let mut lines = vec![match preset {
-        Some(preset) => format!("{name} runs with {preset}"),
-        None => preset::SUGGESTION.to_owned(),
-    }];
+    let preset = preset::describe(config.preset.name(), &config.choices().exceptions(config.preset));
+    let mut lines = vec![format!("{name} runs with {preset}")];
     lines.push(format!("What {name} promises {fleet} (environment variables override the file):"));
     lines.extend(sentences.iter().map(|sentence| format!("  - {sentence}")));
 
@@ -243,14 +241,13 @@ fn longest_wait(config: &Config) -> Option<String> {
 }
 
 fn takes_over(config: &Config) -> bool {
-    let gossip = &config.gossip;
-    config.preset.is_some_and(|preset| preset.takes_over(Some(gossip.lost_pods), gossip.first_window))
+    config.gossip.lost_pods != LostPods::Keep
 }
 
 fn takeover(config: &Config, has_long_limits: bool) -> String {
     let setting = if config.gossip.lost_pods == LostPods::Reclaim { "reclaim" } else { "failover" };
     let rule = format!(
-        "With whole_limit, quota that a restart, an edit or a lost pod leaves without a holder is taken over within \
+        "Quota that a restart, an edit or a lost pod leaves without a holder is taken over within \
          seconds. Usage that the pods cannot hear of can be spent again, so two separated pods or sites can each use the \
          whole limit (lost_pods: {setting})."
     );
@@ -265,43 +262,17 @@ fn takeover(config: &Config, has_long_limits: bool) -> String {
     format!("{rule} A lost pod's share of {LONG_LIMITS} {fate}.")
 }
 
-/// With `has_others`, there are limits besides rate limits.
-fn lost_pod(config: &Config, has_others: bool) -> String {
-    let (setting, others) = match config.gossip.lost_pods {
-        LostPods::Keep => {
-            return "A lost pod's share stays unused until it returns or is confirmed dead (lost_pods: keep).".into();
-        }
-        LostPods::Failover => ("failover", "stays unused".into()),
-        LostPods::Reclaim => ("reclaim", format!("follows after {}", readable(config.gossip.absent_for))),
-    };
-    let users = if config.gossip.seeds.has_sites() { "each site that is left" } else { "a majority of the pods" };
-    let others =
-        if has_others { format!(" Its share of budgets, long windows and slots {others}.") } else { String::new() };
-    format!(
-        "A lost pod's share of rate limits goes to {users}. If the pod is only cut off, that share is spent twice \
-         (lost_pods: {setting}).{others}"
-    )
-}
-
 /// Returns what a lost pod costs the deployments' windows of over a minute, if there are any.
 fn lost_day(config: &Config) -> Option<String> {
     let enforcing =
         config.deployments.iter().filter(|deployment| deployment.mode != Mode::Observe && deployment.mode.has_rights());
-    let quotas = enforcing.flat_map(|deployment| rate_limits(deployment)).filter(|quota| is_recounted(**quota));
+    let quotas = enforcing.flat_map(|deployment| rate_limits(deployment)).filter(|quota| is_long_fixed(**quota));
     let length = readable(quotas.map(|quota| quota.window().duration()).max()?);
-    Some(match config.gossip.lost_pods {
-        LostPods::Keep => format!(
-            "A lost pod takes its unspent part of a deployment's long window or day with it, for up to {length}: about \
-             a third with three pods, and everything at worst. With lost_pods: failover, that part returns once the pod \
-             is confirmed dead, and a changed amount applies at once, but a partition or unreported usage can exceed the \
-             limit."
-        ),
-        LostPods::Reclaim | LostPods::Failover => format!(
-            "A deployment's windows of over a minute (here up to {length}) are recounted when a pod is confirmed dead \
-             or their amount changes, unless their usage was lost in a restart of all pods. Usage that a dead pod had \
-             not reported can be spent again."
-        ),
-    })
+    Some(format!(
+        "A lost pod takes its unspent part of a deployment's long window or day with it, for up to {length}: about a third \
+         with three pods, and everything at worst. With lost_pods: failover, the other pods take it over, and a changed \
+         amount applies at once, but a partition or unreported usage can exceed the limit."
+    ))
 }
 
 fn start_in_partition(config: &Config) -> String {

@@ -16,11 +16,11 @@
 //!
 //! ```
 //! use quotum::layer::{LimitLayer, OpenAiChat};
-//! use quotum::{Limiter, Preset, Quota};
+//! use quotum::{Limiter, Quota};
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let quotas = [Quota::tokens(100_000).per_minute()];
-//! let limiter = Limiter::builder().preset(Preset::WholeLimit).deployment("gpt-4o", quotas).build()?;
+//! let limiter = Limiter::builder().deployment("gpt-4o", quotas).build()?;
 //! let limit = LimitLayer::new(OpenAiChat, limiter.handle("gpt-4o")?); // In a fleet, use `Pod::layer`.
 //! // axum: Router::new().route("/v1/chat/completions", post(chat).layer(limit))
 //! # let _ = limit;

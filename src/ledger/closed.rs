@@ -12,7 +12,7 @@ use crate::quota::{Quota, Timestamp};
 /// The time between checks. They repeat because limits can be added at any time.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// The checks in a row that must find the same cause. That leaves time for a transfer or a recount.
+/// The checks in a row that must find the same cause. That leaves time for a transfer or a takeover.
 const CHECKS: u32 = 4;
 
 #[derive(Debug)]
@@ -95,7 +95,7 @@ impl Ledger {
             // A limit that has been logged as closed needs no second line about its unusable part.
             let is_closed = log.logged.range((limit.clone(), now)..=(limit.clone(), Timestamp::NEVER)).next().is_some();
             let is_logged = finding.logged.as_ref() == Some(&finding.latest.cause);
-            // A transfer or a recount may still resolve the problem, so the same cause must last for several checks.
+            // A transfer or a takeover may still resolve the problem, so the same cause must last for several checks.
             if finding.checks_of_cause >= CHECKS && !is_closed && !is_logged {
                 finding.logged = Some(finding.latest.cause.clone());
                 self.fleet.notes.add(Note::QuotaUnusable { problem: finding.latest.describe(now) });

@@ -85,13 +85,6 @@ impl<'a> Acquire<'a> {
         self
     }
 
-    /// Leaves it to [`Handle::count_refusal`] to count a rejection.
-    #[cfg(feature = "tower")]
-    pub(crate) fn uncounted(mut self) -> Self {
-        self.policy = WaitPolicy::Only { is_counted: false };
-        self
-    }
-
     /// Returns how long the request may stay queued, or `None` if it is not queued.
     #[cfg(feature = "tower")]
     pub(crate) fn wait_length(&self) -> Option<crate::protocols::deployments::queue::WaitLength> {

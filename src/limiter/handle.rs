@@ -236,8 +236,8 @@ impl Handle {
 
     /// Returns the limiter's preset.
     #[doc(hidden)]
-    pub fn preset(&self) -> Option<Preset> {
-        self.deployment.inner.preset
+    pub fn preset(&self) -> Preset {
+        self.deployment.inner.preset.unwrap_or_default()
     }
 
     /// The fast path, which charges either all quotas or none, in key order. Keep it a plain loop with the rare cases

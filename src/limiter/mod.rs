@@ -20,7 +20,7 @@ pub(crate) mod journal;
 mod late;
 mod pause;
 mod permit;
-mod policy;
+pub(crate) mod policy;
 mod preset;
 mod reconfigure;
 #[cfg(feature = "tower")]
@@ -140,7 +140,7 @@ impl Limiter {
         self.with_ledger(|ledger, now| ledger.forget(target, now))
     }
 
-    /// Returns the preset that the limiter was built with.
+    /// Returns the preset that was chosen when the limiter was built. Without one, it has [`Preset::WholeLimit`].
     pub fn preset(&self) -> Option<Preset> {
         self.inner.preset
     }
@@ -214,9 +214,14 @@ impl Limiter {
     }
 
     /// Sets what happens to the share of a pod that has gone silent. Call it before joining a fleet, with the same value
-    /// on every pod. The default is the [`Preset`]'s, or else [`LostPods::Keep`](crate::ledger::LostPods::Keep).
+    /// on every pod. The default is [`LostPods::Failover`](crate::ledger::LostPods::Failover), or `Keep` with
+    /// [`Preset::NeverExceed`] or `FirstWindow::Wait`.
     pub fn set_lost_pods(&self, lost_pods: crate::ledger::LostPods) {
         self.with_ledger(|ledger, _| ledger.set_lost_pods(lost_pods));
+        if lost_pods != crate::ledger::LostPods::Keep {
+            // A caller's primary can take over only if every peer reports its usage.
+            self.inner.callers.report_usage();
+        }
     }
 
     /// Stops requests from waiting for peers. Call this when the cluster loop stops driving the ledger. With a state

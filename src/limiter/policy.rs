@@ -4,13 +4,16 @@ use std::time::Duration;
 
 use crate::ledger::Mode;
 
+/// The default of [`Policy::wait`].
+pub(crate) const WAIT: Duration = Duration::from_secs(5);
+
 /// Settings that control how a deployment's quotas are enforced.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Policy {
     /// How strictly the limit is enforced. Deployments that share a limit must have the same mode.
     pub mode: Mode,
-    /// How long [`Handle::acquire`](crate::Handle::acquire) waits for quota from peers. Allow two to three round trips
-    /// between pods. The default is 20 ms. With zero, only a request that is larger than one pod's share waits for peers.
+    /// How long [`Handle::acquire`](crate::Handle::acquire) waits for quota. Allow at least two to three round trips
+    /// between pods. The default is 5 s. With zero, only a request that is larger than one pod's share waits for peers.
     pub wait: Duration,
     /// The boundary guard. A reservation made this close to a window boundary must fit in both windows, and is charged
     /// to both.
@@ -27,6 +30,6 @@ pub struct Policy {
 
 impl Default for Policy {
     fn default() -> Self {
-        Self { mode: Mode::Strict, wait: Duration::from_millis(20), edge: Duration::from_millis(50), limit_id: None }
+        Self { mode: Mode::Strict, wait: WAIT, edge: Duration::from_millis(50), limit_id: None }
     }
 }

@@ -32,16 +32,17 @@ impl Limiter {
     /// - A changed quota applies from the first window that this replica cannot have used yet, which starts up to one
     ///   window plus 2 s later. The old quota is enforced until then, so a rolling reconfiguration of the fleet never
     ///   exceeds the larger of the two limits.
-    /// - A quota for a previously unlimited unit starts with its next window. For a daily quota, that is the next
-    ///   midnight.
+    /// - An added day, or other fixed window of over a minute, applies at once and counts from zero. Any other added quota
+    ///   starts with its next window.
     /// - A removed quota with no replacement in the same unit ends when the last pending quota starts, or immediately
     ///   if none is pending. A deployment that switches from tokens to requests, for example, is therefore never
     ///   unlimited.
-    /// - A new deployment is limited immediately, to this replica's share of the current window. A replica that joined
-    ///   during a daily window has no share of the quota released before it joined. With [`Quota::at_once`] that is the
-    ///   whole day, so until midnight it only has what peers transfer to it.
-    /// - With `Reclaim` or `Failover` in [`Limiter::set_lost_pods`], fixed windows of over a minute are recounted. A new
-    ///   deployment then gets all that has been released, and an amount applies once every replica has it.
+    /// - A new deployment is limited immediately.
+    /// - A changed amount of a window of over a minute applies in the running window. A lower one does so once every
+    ///   replica has it.
+    ///
+    /// With [`LostPods::Keep`](crate::ledger::LostPods::Keep), added and changed days wait for midnight. A new deployment
+    /// then lacks the quota of a day that was released before the replicas joined.
     ///
     /// # Errors
     /// Returns an error, and changes nothing, if the configuration is invalid.
@@ -60,7 +61,7 @@ impl Limiter {
     /// # }
     /// ```
     pub fn reconfigure(&self, builder: Builder) -> Result<Self, BuildError> {
-        let deployments = builder.validate(self.inner.preset, self.is_dry_run())?;
+        let deployments = builder.validate(self.is_dry_run())?;
         let mut core = self.inner.lock();
         core.check_capacity(&deployments)?;
 
@@ -90,7 +91,7 @@ impl Core {
     pub(super) fn apply(&mut self, inner: &Arc<Inner>, deployments: BTreeMap<String, ValidDeployment>) -> Handles {
         let now = inner.clock.now();
         let longest_wait = deployments.values().map(|deployment| deployment.policy.wait).max();
-        self.longest_wait = longest_wait.or_else(|| Some(inner.preset?.policy().wait)).unwrap_or_default();
+        self.longest_wait = longest_wait.unwrap_or(super::policy::WAIT);
 
         let mut limits = BTreeMap::<Arc<str>, _>::new();
         for deployment in deployments.values() {
@@ -104,8 +105,7 @@ impl Core {
         }
         self.ledger.configure_only(&limits.values().map(|(limit, _)| *limit).collect::<Vec<_>>());
 
-        let slots =
-            deployments.values().map(|valid| (valid.limit.as_str(), valid.max_parallel_requests, valid.policy.mode));
+        let slots = deployments.values().map(|valid| (valid.slots.as_deref(), valid.policy.mode));
         self.configure_slots(slots, now);
 
         let mut handles = Handles::default();
@@ -125,7 +125,7 @@ impl Core {
             pause.schedule.set(self.ledger.limits().schedule(limit, now));
 
             let next = Deployment::new(inner, id.clone(), name, limit, counters, deployment.policy, pause);
-            let next = Deployment { max_parallel_requests: deployment.max_parallel_requests, ..next };
+            let next = Deployment { slots: deployment.slots, ..next };
             handles.insert(id, self.replace_all(next));
         }
 
@@ -207,7 +207,7 @@ impl Deployment {
             Self::new(inner, self.id.clone(), self.name.clone(), self.limit, counters, self.policy.clone(), pause);
         Self {
             class: self.class,
-            max_parallel_requests: self.max_parallel_requests,
+            slots: self.slots.clone(),
             classes: Arc::clone(&self.classes),
             heavy_hitters: self.heavy_hitters.clone(),
             ..same
@@ -220,7 +220,7 @@ impl Deployment {
         self.limit == next.limit
             && Arc::ptr_eq(&self.counters, &next.counters)
             && self.policy == next.policy
-            && self.max_parallel_requests == next.max_parallel_requests
+            && self.slots == next.slots
             && self.heavy_hitter_deployment() == next.heavy_hitter_deployment()
             && same_classes.eq(next.classes.iter().map(|(name, of)| (name, Arc::as_ptr(&of.deployment))))
     }

@@ -69,7 +69,7 @@ pub(super) struct Core {
     /// Set if changed usage is written to the state directory.
     pub(super) usage_log: Option<Arc<Writer>>,
     pub(super) known: Known,
-    /// The longest `wait` of any deployment, or without deployments that of the preset.
+    /// The longest `wait` of any deployment, or without deployments the default.
     pub(super) longest_wait: std::time::Duration,
     pub(super) silent_peers: SilentPeers,
     pub(super) below_limit: BelowLimit,
@@ -91,6 +91,7 @@ pub(super) struct CallerSlotLimit {
 /// The configured size and rejection count of a limit on requests in flight, for the status.
 #[derive(Default)]
 pub(super) struct SlotRecord {
+    pub(super) scope: crate::ledger::SlotScope,
     /// The number of slots of a deployment.
     pub(super) configured: Option<u32>,
     /// The number of slots in each definition of a per-caller limit. A definition counts while it has handles.
@@ -113,7 +114,7 @@ pub(super) struct Deployment {
     /// load checks both.
     pub(super) fast_path_margin_ms: AtomicU64,
     pub(super) policy: Policy,
-    pub(super) max_parallel_requests: Option<u32>,
+    pub(super) slots: Option<Arc<super::slots::SlotLimit>>,
     /// Shared by all deployments of a limit, because the upstream counts them together.
     pub(super) pause: Arc<Pause>,
     /// This deployment's handle for each class, by class name.
@@ -152,7 +153,7 @@ impl Deployment {
             edge,
             fast_path_margin_ms,
             policy,
-            max_parallel_requests: None,
+            slots: None,
             pause,
             classes,
             heavy_hitters,
@@ -190,7 +191,7 @@ impl Inner {
         let mut core = self.lock();
         let now = self.clock.now();
         let due = |Core { ledger, .. }: &Core| {
-            [ledger.usage().poll_timeout(), ledger.slots().poll_timeout()].map(|at| at.unwrap_or(Timestamp::NEVER))
+            [ledger.usage().poll_timeout(), ledger.slots_timeout()].map(|at| at.unwrap_or(Timestamp::NEVER))
         };
 
         let before = due(&core);

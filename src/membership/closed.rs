@@ -38,9 +38,10 @@ impl Closed {
         let Self { limit, quota, .. } = self;
         let left = hours_and_minutes(self.left);
         let (cause, start) = match self.first_window {
-            FirstWindow::Wait => {
-                (" with first_window: wait", "them with QUOTUM_FIRST_WINDOW=admit (gossip.first_window)")
-            }
+            FirstWindow::Wait => (
+                " with first_window: wait",
+                "them with QUOTUM_FIRST_WINDOW=admit (gossip.first_window) and, unless you set lost_pods, QUOTUM_LOST_PODS=keep",
+            ),
             FirstWindow::Admit => ("", "one pod before the others, or all pods of a static list together"),
         };
         let later = if quota.slices().release_steps > 1 { ". After that, it gets only the later releases" } else { "" };

@@ -26,26 +26,23 @@ pub(crate) enum Kind {
     Pending,
 }
 
-/// Why a window is not recounted. The strings are the names or addresses of pods.
+/// Why a window is not taken over.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Reason {
     Keep,
     Unreachable {
+        /// The pod's name or address.
         pod: String,
-        is_recounted: bool,
+        takes_over: bool,
     },
-    /// The pod sends no summary of its usage.
-    NoSummary(String),
-    StillRunning(String),
     UnknownUsage,
     /// A takeover leaves the window alone, because a pod has run in it without storing its usage.
     Unrecorded,
     SumMode,
-    Disagreement,
 }
 
 const SET_FAILOVER: &str = "for later windows, set gossip.lost_pods (QUOTUM_LOST_PODS) to failover on all pods. They \
-                            then recount a window, but can exceed it after a pod's death";
+                            then take over what has no holder, but can exceed a limit in a partition";
 
 impl Unusable {
     pub(crate) fn describe(&self, now: Timestamp) -> Blocked {
@@ -81,21 +78,13 @@ impl Reason {
                     .into(),
                 SET_FAILOVER,
             ),
-            Self::Unreachable { pod, is_recounted: false } => {
+            Self::Unreachable { pod, takes_over: false } => {
                 let why = format!("The pod {pod} is unreachable, and its part will not return if it is dead");
                 return (why, format!("restore the link to it. To prevent such a loss {SET_FAILOVER}"));
             }
-            Self::Unreachable { pod, is_recounted: true } => (
-                format!("The pod {pod} is unreachable, and a recount needs every pod"),
-                "restore the link to it. If it is dead, the recount follows when that is confirmed, as by quotum forget",
-            ),
-            Self::NoSummary(pod) => (
-                format!("The pod {pod} has lost_pods: keep, and a recount needs every pod"),
-                "give all pods the same gossip.lost_pods",
-            ),
-            Self::StillRunning(pod) => (
-                format!("The pod {pod} has left the fleet but still runs, and a recount waits until it has stopped"),
-                "let it finish draining, or restart it if it was declared dead",
+            Self::Unreachable { pod, takes_over: true } => (
+                format!("The pod {pod} is unreachable, and only a majority of the pods can take over its part"),
+                "restore the link to it. If it is dead, the takeover follows when that is confirmed, as by quotum forget",
             ),
             Self::UnknownUsage => (
                 "The window began before the fleet started or was upgraded, so its earlier usage is unknown".into(),
@@ -106,15 +95,10 @@ impl Reason {
                 "A pod with other settings has run in this window, so its earlier usage is unknown, and the pods take \
                  nothing over"
                     .into(),
-                "later windows need no action once all pods have whole_limit. To count from zero now, stop all pods, \
+                "later windows need no action once all pods take over. To count from zero now, stop all pods, \
                  delete quotum.state from any state directory, and start them again",
             ),
             Self::SumMode => ("In sum mode, a window keeps its amount".into(), "use the mode strict or elastic"),
-            Self::Disagreement => (
-                "A recount needs all pods to agree on the limit and to reach each other".into(),
-                "configure the same limits on all pods, and check quotum status on each. After a change of the \
-                 window itself, wait for the next one",
-            ),
         };
         (why, resolve.to_owned())
     }

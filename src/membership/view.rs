@@ -1,4 +1,4 @@
-//! The peers as the recount and the protocols for long windows and for slots see them.
+//! The peers as the history and the protocols for long windows and for slots see them.
 
 use std::time::Duration;
 

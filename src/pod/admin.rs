@@ -199,11 +199,10 @@ pub fn status(pod: &dyn AdminPod) -> PodStatus {
         shown.takes_over = fleet.roster.allows_takeover();
     });
 
-    if let Some(preset) = limiter.preset() {
-        let lost_pods = Some(limiter.with_ledger(|ledger, _| ledger.fleet().roster.lost_pods()));
-        shown.preset = preset.name().to_owned();
-        shown.preset_exceptions = Choices { lost_pods, ..pod.choices() }.exceptions(preset);
-    }
+    let preset = limiter.preset().unwrap_or_default();
+    let lost_pods = Some(limiter.with_ledger(|ledger, _| ledger.fleet().roster.lost_pods()));
+    shown.preset = preset.name().to_owned();
+    shown.preset_exceptions = Choices { lost_pods, ..pod.choices() }.exceptions(preset);
 
     add_unusable(&mut shown, &limiter);
     shown.sites = sites(&limiter, &status);

@@ -47,8 +47,8 @@ pub fn warn_if_replicated() -> bool {
 
 /// Returns the problem of a pod without seeds and state, if its settings ask it not to spend a window twice.
 /// `first_window: wait` applies only to a join.
-pub(crate) fn ignored_wait(preset: Option<Preset>, first_window: FirstWindow) -> Option<&'static str> {
-    if preset == Some(Preset::NeverExceed) {
+pub(crate) fn ignored_wait(preset: Preset, first_window: FirstWindow) -> Option<&'static str> {
+    if preset == Preset::NeverExceed {
         return Some(
             "despite preset: never_exceed, a pod without seeds ignores first_window: wait, so it can spend its limits \
              again after a restart",
@@ -58,14 +58,14 @@ pub(crate) fn ignored_wait(preset: Option<Preset>, first_window: FirstWindow) ->
         .then_some("a pod without seeds ignores first_window: wait, so it can spend its limits again after a restart")
 }
 
-/// Applies `first_window` to a pod without seeds. It never joins, so `wait` only rules out takeovers.
+/// Applies `first_window` to a pod without seeds. It never joins, so `wait` affects only its takeovers.
 pub fn apply_first_window(limiter: &Limiter, first_window: FirstWindow) {
     limiter.with_ledger(|ledger, _| ledger.set_first_window_alone(first_window));
 }
 
 /// Warns if a pod without seeds has `first_window: wait` or `never_exceed`, and no state that outlives it.
 pub fn log_ignored_wait(limiter: &Limiter, first_window: FirstWindow, has_state: bool) {
-    if !has_state && let Some(problem) = ignored_wait(limiter.preset(), first_window) {
+    if !has_state && let Some(problem) = ignored_wait(limiter.preset().unwrap_or_default(), first_window) {
         tracing::warn!(
             event = "first_window_ignored",
             "{problem}. To keep its usage, set QUOTUM_STATE_DIR (node.state_dir)"

@@ -23,7 +23,7 @@ use crate::layer::parts::CallerEstimates;
 use crate::layer::{Deployment, Dialect, LimitLayer};
 use crate::poison::IgnorePoison;
 use crate::telemetry::Telemetry;
-use crate::{BuildError, Builder, Limiter};
+use crate::{BuildError, Builder, Limiter, Preset};
 
 /// How often [`Pod::ready`] checks.
 const READY_POLL: Duration = Duration::from_millis(20);
@@ -77,8 +77,9 @@ impl Pod {
     /// If a variable cannot be used, or the pod cannot join.
     pub async fn from_env(limiter: &Limiter) -> Result<Self, PodError> {
         super::variables::log_unknown();
-        if limiter.preset().is_none() && settings::preset(&environment)?.is_some() {
-            let problem = "the limiter has no preset. Build it with Builder::from_env, or unset this variable";
+        let of_variable = settings::preset(&environment)?.unwrap_or_default();
+        if limiter.preset().is_none() && of_variable != Preset::default() {
+            let problem = "the limiter has the default preset. Build it with Builder::from_env, or unset this variable";
             return Err(invalid(PRESET_VARIABLE, problem.to_owned()));
         }
 
@@ -110,7 +111,7 @@ impl Pod {
         }
 
         let lost_pods = settings::lost_pods(&environment)?;
-        Choices::of_gossip(&config, lost_pods).log_warnings(limiter.preset());
+        Choices::of_gossip(&config, lost_pods).log_warnings(limiter.preset().unwrap_or_default());
         if let Some(lost_pods) = lost_pods {
             limiter.set_lost_pods(lost_pods);
         }
@@ -137,14 +138,13 @@ impl Pod {
 
     /// Joins a fleet, or runs alone and without a gossip port if the seeds are [`Seeds::Alone`].
     ///
-    /// `config` applies as it is. If the limiter has a preset, pass that to [`ClusterConfig::preset`] too.
+    /// `config` applies as it is. If the limiter has [`Preset::NeverExceed`], pass that to [`ClusterConfig::preset`] too.
     ///
     /// # Errors
     /// As [`Cluster::start`].
     pub async fn start(limiter: &Limiter, config: ClusterConfig) -> Result<Self, JoinError> {
-        if let Some(preset) = limiter.preset()
-            && config.seeds != Seeds::Alone
-        {
+        let preset = limiter.preset().unwrap_or_default();
+        if preset != Preset::default() && config.seeds != Seeds::Alone {
             for exception in Choices::of_gossip(&config, None).exceptions(preset) {
                 tracing::warn!(
                     event = "config_remark",
@@ -185,7 +185,7 @@ impl Pod {
         });
 
         tasks.spawn(admin::keep_history(state.clone()));
-        let estimates = Arc::new(CallerEstimates::for_preset(limiter.preset()));
+        let estimates = Arc::new(CallerEstimates::for_preset(limiter.preset().unwrap_or_default()));
         Ok(Self { state, cluster, estimates, linger: Duration::ZERO, tasks })
     }
 
@@ -240,7 +240,7 @@ impl Pod {
     /// If the configuration is invalid. Nothing is changed.
     pub fn reconfigure(&self, builder: Builder) -> Result<Limiter, BuildError> {
         let mut limiter = self.state.limiter.lock().ignore_poison();
-        if builder.preset.is_some() && builder.preset != limiter.preset() {
+        if builder.preset.is_some_and(|preset| preset != limiter.preset().unwrap_or_default()) {
             tracing::warn!(event = "restart_needed", "these changes take effect only after a restart: preset");
         }
         *limiter = limiter.reconfigure(builder)?;

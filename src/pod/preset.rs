@@ -13,10 +13,6 @@ use crate::ledger::{FirstWindow, LostPods, OnSilence};
 /// The most deployments that one exception names.
 const MAX_NAMED: usize = 5;
 
-/// The advice for a pod without a preset.
-pub const SUGGESTION: &str = "No preset is set, so a lost or restarted pod can leave much of a limit unused. Set \
-    QUOTUM_PRESET=whole_limit, or never_exceed if usage must never pass a limit.";
-
 /// The values in effect of the settings that a preset covers. `None` is not compared with the preset.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
@@ -57,7 +53,7 @@ impl Choices {
     fn differences(&self, preset: Preset) -> impl Iterator<Item = Difference> {
         let values = preset.values();
         let all = [
-            Difference::of("lost_pods", self.lost_pods, values.lost_pods, &LOST_PODS),
+            Difference::of("lost_pods", self.lost_pods, preset.lost_pods(values.first_window), &LOST_PODS),
             Difference::of("first_window", self.first_window, values.first_window, &FIRST_WINDOW),
             Difference::of("on_silence", self.on_silence, values.on_silence, &ON_SILENCE),
             Difference::of("overruns", self.overruns, preset.into(), &OVERRUNS),
@@ -71,7 +67,7 @@ impl Choices {
             self.differences(preset).map(|Difference { setting, value, .. }| format!("{setting}: {value}")).collect();
 
         for (name, reserve) in RESERVE {
-            if reserve == Reserve::default_for(Some(preset)) {
+            if reserve == Reserve::default_for(preset) {
                 continue;
             }
             let deployments = self.reserves.iter().filter(|(_, chosen)| *chosen == reserve);
@@ -90,7 +86,9 @@ impl Choices {
     /// config's author does not see.
     pub(crate) fn warnings(&self, preset: Preset, env: Environment<'_>) -> Vec<String> {
         let name = preset.name();
-        let overriding = self.differences(preset).filter_map(|Difference { setting, value, of_preset }| {
+        // A variable is the ordinary way to change a default. It is suspect only beside a preset that promises more.
+        let differences = self.differences(preset).filter(|_| preset != Preset::default());
+        let overriding = differences.filter_map(|Difference { setting, value, of_preset }| {
             let variable = format!("QUOTUM_{}", setting.to_ascii_uppercase());
             (env(&variable)? == value).then(|| {
                 format!(
@@ -106,17 +104,12 @@ impl Choices {
         overriding.chain(other).collect()
     }
 
-    /// Logs a warning for each variable of this process that contradicts the preset. Without one, it suggests one.
-    pub fn log_warnings(&self, preset: Option<Preset>) {
-        let Some(preset) = preset else { return log_suggestion() };
+    /// Logs a warning for each variable of this process that contradicts the preset.
+    pub fn log_warnings(&self, preset: Preset) {
         for warning in self.warnings(preset, &super::environment) {
             tracing::warn!(event = "config_remark", "{warning}");
         }
     }
-}
-
-pub(crate) fn log_suggestion() {
-    tracing::info!(event = "no_preset", "{SUGGESTION}");
 }
 
 /// Formats a preset with its exceptions, for `status` and `check-config`.

@@ -115,6 +115,12 @@ impl Quota {
         self.at_once
     }
 
+    /// Returns whether a deployment gets this quota's amount in several steps.
+    #[doc(hidden)]
+    pub fn is_released_gradually(self) -> bool {
+        self.slices().release_steps > 1
+    }
+
     /// Returns this quota's rate in units per minute.
     pub(crate) fn rate_per_minute(self) -> u64 {
         let minute = u128::from(self.amount()) * 60_000 / u128::from(self.window.ms().get());

@@ -220,6 +220,9 @@ pub fn builder(deployments: &[Arc<Deployment>]) -> Builder {
         if let Some(limit) = deployment.max_parallel_requests {
             builder = builder.max_parallel_requests(&deployment.id, limit);
         }
+        if let Some(slots) = &deployment.pod_slots {
+            builder = builder.max_parallel_requests_on_pod(&deployment.id, &slots.name, slots.limit);
+        }
 
         for (class, percent) in deployment.classes.guarantees() {
             builder = builder.guarantee(&deployment.id, class, percent);

@@ -60,11 +60,8 @@ pub const VERSION: &str = crate::telemetry::VERSION;
 
 /// Returns the builder of the limiter that a configuration describes.
 fn limits(config: &Config) -> Builder {
-    let mut limits = builder(&config.deployments).node(&config.node);
+    let mut limits = builder(&config.deployments).node(&config.node).preset(config.preset);
     limits.is_dry_run = config.is_dry_run;
-    if let Some(preset) = config.preset {
-        limits = limits.preset(preset);
-    }
     if let Some(clock_ahead) = config.clock_ahead {
         limits = limits.clock_ahead(clock_ahead);
     }
@@ -89,9 +86,6 @@ pub async fn serve(mut config: Config, source: Source) -> Result<(), StartError>
     }
     for line in crate::config::model::profile::inferred(config.deployments.iter().map(|deployment| &**deployment)) {
         tracing::info!(event = "counting_inferred", "{}", line.trim_start());
-    }
-    if config.preset.is_none() {
-        crate::pod::preset::log_suggestion();
     }
     fd_limit::raise(config.proxy.bounds.connections);
 

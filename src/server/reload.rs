@@ -11,7 +11,7 @@ use std::time::Duration;
 use crate::Limiter;
 use crate::ledger::LostPods;
 use crate::poison::IgnorePoison;
-use crate::protocols::deployments::recount::is_recounted;
+use crate::protocols::deployments::history::is_long_fixed;
 use tokio::signal::unix::Signal;
 
 use super::admin::Admin;
@@ -90,7 +90,8 @@ impl Pod {
 
 impl Reload {
     pub(super) fn new(pod: Pod, config: Config, mut source: Source, client: Box<MakeClient>) -> Self {
-        source.flags.running_preset = Some(config.preset);
+        source.flags.running =
+            Some(crate::config::Running { preset: config.preset, lost_pods: config.gossip.lost_pods });
         let Pod { limiter, proxy, admin, telemetry, clients, .. } = pod;
         let result = telemetry.reload_states().add();
         Self { state: State::new(config, clients), source, limiter, proxy, admin, result, telemetry, client }
@@ -238,10 +239,10 @@ fn changes(before: &[Arc<Deployment>], after: &[Arc<Deployment>], limiter: &Limi
         for switch in &limit.switches {
             let mut line =
                 format!("the limit of {} changes to {} in {:?}", limit.name, switch.to, switch.at.since(now));
-            // If only the amount changes, a recount can apply it in the running window (docs/decisions/0095).
+            // If only the amount changes, a takeover applies it in the running window (docs/internals/takeover.md).
             let is_amount = switch.from.is_some_and(|from| from.with_amount(switch.to.amount()) == switch.to);
             if is_amount
-                && is_recounted(switch.to)
+                && is_long_fixed(switch.to)
                 && limiter.with_ledger(|ledger, _| ledger.lost_pods()) != LostPods::Keep
             {
                 line += " at the latest, and normally as soon as every pod has that amount";

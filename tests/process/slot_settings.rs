@@ -103,10 +103,10 @@ fn litellms_own_setting_is_enforced_only_on_request() {
         )
     };
     let pod = start(&file(""), "");
-    assert_eq!(fill(&pod, "").len(), UNLIMITED);
+    assert_eq!(fill(&pod, "").len(), 2);
     assert!(pod.log().contains("set QUOTUM_PARALLEL=fleet"));
     for (variable, code, expected) in [
-        ("", 0, "litellm_params.max_parallel_requests (m) is not enforced"),
+        ("", 0, "max_parallel_requests 2 on each pod"),
         ("fleet", 0, "max_parallel_requests 2 across all pods"),
         ("yes", 64, "QUOTUM_PARALLEL: `yes` is not one of: fleet"),
     ] {

@@ -65,7 +65,7 @@ pub(crate) fn start_log() {
         if filter.default_level().is_none() {
             // `RUST_LOG` may be unset or name only other libraries. Keep the warnings, and the notices of the start.
             filter = filter.with_default(LevelFilter::WARN).with_targets(
-                ["quotum::pod::alone", "quotum::pod::preset", "quotum::join"].map(|target| (target, LevelFilter::INFO)),
+                ["quotum::pod::alone", "quotum::join"].map(|target| (target, LevelFilter::INFO)),
             );
         }
 

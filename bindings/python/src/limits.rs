@@ -61,9 +61,9 @@ impl Parsed {
             .map_err(|why| PyValueError::new_err(format!("the limits of {id:?}: {why}")))?;
         for index in std::mem::take(&mut self.without_kind) {
             let Some(fixed) = self.quotas[index].count() else { continue };
-            self.quotas[index] = Quota(Limit::Count(terms.profile().with_default_kind(fixed)));
+            self.quotas[index] = Quota::from(Limit::Count(terms.profile().with_default_kind(fixed)));
             if terms.pairs_buckets() {
-                self.quotas.extend(Terms::paired_buckets(&[fixed], edge).into_iter().map(Limit::Count).map(Quota));
+                self.quotas.extend(Terms::paired_buckets(&[fixed], edge).into_iter().map(Limit::Count).map(Quota::from));
             }
         }
         Ok(self)
@@ -131,5 +131,5 @@ fn quota(id: &str, name: &str, amount: &Bound<'_, PyAny>) -> PyResult<Quota> {
         quotum::Quota::new(unit, amount.extract()?, Duration::from_secs(60))
     };
     let quota = quota.map_err(|error| PyValueError::new_err(format!("{name} of {id:?}: {error}")))?;
-    Ok(Quota(Limit::Count(quota)))
+    Ok(Quota::from(Limit::Count(quota)))
 }

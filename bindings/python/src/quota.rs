@@ -20,7 +20,17 @@ pub(crate) const USD: &str = "usd";
 #[pyclass(name = "Quota", module = "quotum", frozen, eq)]
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(into = "Arguments", try_from = "Arguments")]
-pub(crate) struct Quota(pub(crate) Limit);
+pub(crate) struct Quota {
+    limit: Limit,
+    /// Whether `at_once` is not given, and would make a difference.
+    has_default_release: bool,
+}
+
+impl From<Limit> for Quota {
+    fn from(limit: Limit) -> Self {
+        Self { limit, has_default_release: false }
+    }
+}
 
 /// The library's type for a [`Quota`].
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -45,22 +55,27 @@ impl From<Usd> for Amount {
 impl Quota {
     /// Returns the quota, unless it is in dollars.
     pub(crate) const fn count(&self) -> Option<quotum::Quota> {
-        match self.0 {
+        match self.limit {
             Limit::Count(quota) => Some(quota),
             Limit::Dollars(_) => None,
         }
     }
 
+    /// Returns the quota as a deployment enforces it, unless it is in dollars.
+    pub(crate) fn of_deployment(&self, takes_over: bool) -> Option<quotum::Quota> {
+        self.count().map(|quota| if takes_over && self.has_default_release { quota.at_once() } else { quota })
+    }
+
     /// Returns the budget, if the quota is in dollars.
     pub(crate) const fn budget(&self) -> Option<Budget> {
-        match self.0 {
+        match self.limit {
             Limit::Count(_) => None,
             Limit::Dollars(budget) => Some(budget),
         }
     }
 
     pub(crate) const fn shape(&self) -> Shape {
-        match self.0 {
+        match self.limit {
             Limit::Count(quota) => Shape { unit: quota.unit().name(), window: quota.window(), kind: quota.kind() },
             Limit::Dollars(budget) => Shape { unit: USD, window: budget.window(), kind: budget.kind() },
         }
@@ -77,7 +92,7 @@ pub(crate) struct Shape {
 
 impl fmt::Display for Quota {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.0 {
+        match self.limit {
             Limit::Count(quota) => quota.fmt(f),
             Limit::Dollars(budget) => budget.fmt(f),
         }
@@ -96,7 +111,7 @@ struct Arguments {
     burst: Option<u64>,
     /// The time zone of a calendar quota, encoded by [`Zone::to_bytes`].
     zone: Option<Vec<u8>>,
-    at_once: bool,
+    at_once: Option<bool>,
 }
 
 impl TryFrom<Arguments> for Quota {
@@ -133,12 +148,15 @@ impl TryFrom<Arguments> for Quota {
         let Some(unit) = Unit::from_name(&unit) else {
             let kind = kind.complete().ok_or("a bucket of dollars needs its size. Add an argument such as burst=5")?;
             let budget = Budget::new(Usd::from_micros(amount), window, kind);
-            return Ok(Self(Limit::Dollars(budget.map_err(|error| error.to_string())?)));
+            return Ok(Limit::Dollars(budget.map_err(|error| error.to_string())?).into());
         };
 
-        let quota = quotum::Quota::new(unit, amount, window).map(|quota| if at_once { quota.at_once() } else { quota });
-        let quota = quota.and_then(|quota| kind.apply(quota));
-        Ok(Self(Limit::Count(quota.map_err(|error| error.to_string())?)))
+        let quota = quotum::Quota::new(unit, amount, window).and_then(|quota| kind.apply(quota));
+        let quota = quota.map_err(|error| error.to_string())?;
+        Ok(Self {
+            limit: Limit::Count(if at_once == Some(true) { quota.at_once() } else { quota }),
+            has_default_release: at_once.is_none() && quota.is_released_gradually(),
+        })
     }
 }
 
@@ -150,7 +168,7 @@ impl From<Quota> for Arguments {
             WindowKind::Bucket { burst } => (None, Some(burst.get())),
             _ => (None, None),
         };
-        let (amount, at_once) = match quota.0 {
+        let (amount, at_once) = match quota.limit {
             Limit::Count(quota) => (quota.amount(), quota.is_at_once()),
             Limit::Dollars(budget) => (budget.amount().micros(), false),
         };
@@ -162,7 +180,7 @@ impl From<Quota> for Arguments {
             parts,
             burst,
             zone: kind.zone().map(|zone| zone.to_bytes().to_vec()),
-            at_once,
+            at_once: (!quota.has_default_release).then_some(at_once),
         }
     }
 }
@@ -171,8 +189,8 @@ impl From<Quota> for Arguments {
 impl Quota {
     #[new]
     #[pyo3(
-        signature = (unit, amount, window = None, kind = "fixed", *, parts = None, burst = None, time_zone = None, at_once = false),
-        text_signature = "(unit, amount, window=60.0, kind='fixed', *, parts=None, burst=None, time_zone=None, at_once=False)"
+        signature = (unit, amount, window = None, kind = "fixed", *, parts = None, burst = None, time_zone = None, at_once = None),
+        text_signature = "(unit, amount, window=60.0, kind='fixed', *, parts=None, burst=None, time_zone=None, at_once=None)"
     )]
     #[expect(clippy::too_many_arguments, reason = "they are keywords in Python")]
     fn new(
@@ -183,7 +201,7 @@ impl Quota {
         parts: Option<u8>,
         burst: Option<&Bound<'_, PyAny>>,
         time_zone: Option<&str>,
-        at_once: bool,
+        at_once: Option<bool>,
     ) -> PyResult<Self> {
         let number = |name: &str, value: &Bound<'_, PyAny>| -> PyResult<u64> {
             if unit == USD { Ok(dollars(name, value.extract()?)?.micros()) } else { value.extract() }
@@ -211,7 +229,7 @@ impl Quota {
 
     #[getter]
     fn amount(&self) -> Amount {
-        match self.0 {
+        match self.limit {
             Limit::Count(quota) => Amount::Count(quota.amount()),
             Limit::Dollars(budget) => budget.amount().into(),
         }
@@ -283,7 +301,7 @@ pub(crate) struct Standing {
 impl From<quotum::Standing> for Standing {
     fn from(standing: quotum::Standing) -> Self {
         Self {
-            quota: Quota(Limit::Count(standing.quota)),
+            quota: Quota::from(Limit::Count(standing.quota)),
             limit: Amount::Count(standing.limit),
             used: Amount::Count(standing.used),
             remaining: Amount::Count(standing.available()),
@@ -298,7 +316,7 @@ impl From<quotum::Standing> for Standing {
 impl From<BudgetStanding> for Standing {
     fn from(standing: BudgetStanding) -> Self {
         Self {
-            quota: Quota(Limit::Dollars(standing.budget)),
+            quota: Quota::from(Limit::Dollars(standing.budget)),
             limit: standing.limit.into(),
             used: standing.used.into(),
             remaining: standing.remaining().into(),
@@ -324,7 +342,7 @@ impl Standing {
             Amount::Dollars(dollars) => Usd::from_dollars(dollars).unwrap_or_default().to_string(),
         });
 
-        if matches!(quota.0, Limit::Count(quota) if matches!(quota.kind(), WindowKind::Bucket { .. })) {
+        if matches!(quota.limit, Limit::Count(quota) if matches!(quota.kind(), WindowKind::Bucket { .. })) {
             return format!(
                 "<quotum.Standing {quota}: {remaining} available now, {spendable} spendable here, full in {resets_in:?}>"
             );

@@ -57,8 +57,9 @@ impl JoinArguments {
     }
 
     /// Returns the preset of the argument, or else of the variable.
-    pub(crate) fn read_preset(&self) -> Result<Option<Preset>, String> {
-        settings::preset(&|name| self.or_environment(name)).map_err(|error| self.describe(&error))
+    pub(crate) fn read_preset(&self) -> Result<Preset, String> {
+        let preset = settings::preset(&|name| self.or_environment(name));
+        preset.map(Option::unwrap_or_default).map_err(|error| self.describe(&error))
     }
 
     fn describe(&self, error: &EnvError) -> String {
@@ -73,9 +74,9 @@ impl JoinArguments {
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
     pub(crate) config: ClusterConfig,
-    pub(crate) preset: Option<Preset>,
+    pub(crate) preset: Preset,
     pub(crate) is_dry_run: bool,
-    /// `None` keeps the limiter's default, which depends on the preset.
+    /// `None` keeps the limiter's default, which depends on the preset and on `first_window`.
     pub(crate) lost_pods: Option<LostPods>,
     /// The file that the gossip keys were read from.
     pub(crate) key_file: Option<PathBuf>,
@@ -122,6 +123,11 @@ impl Settings {
             admin_credentials_file,
             overruns: None,
         })
+    }
+
+    /// Returns whether the pod takes over quota that has no holder (docs/internals/takeover.md).
+    pub(crate) fn takes_over(&self) -> bool {
+        self.lost_pods.unwrap_or(self.preset.lost_pods(self.config.first_window)) != LostPods::Keep
     }
 
     /// Returns the pod-wide settings that can differ from the preset.

@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use quotum::ledger::{Directory, FirstWindow, OnSilence};
+use quotum::ledger::{Directory, FirstWindow, LostPods, OnSilence};
 use quotum::{Mode, Quota, Timestamp};
 
 use super::{EPOCH_MS, SECOND, base_plan};
@@ -97,9 +97,7 @@ impl Draft {
         plan.clock_range_ms = rng.pick(&[5, 5, 300, 950]);
         plan.drift_ppm = 0;
         plan.network.loss = if rng.chance(0.1) { 0.1 } else { 0.0 };
-        let setting = rng.below(3);
-        plan.losses.reclaiming = if setting == 0 { 0 } else { u64::MAX };
-        plan.losses.failover = setting == 2;
+        plan.losses.lost_pods = [LostPods::Keep, LostPods::Reclaim, LostPods::Failover][rng.below(3) as usize];
 
         plan.preset = crate::preset::draw("bucket-life", plan.seed);
         if let Some(preset) = plan.preset {

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use quotum::ledger::{Directory, FirstWindow, OnSilence, RosterSettings, Zone};
+use quotum::ledger::{Directory, FirstWindow, LostPods, OnSilence, RosterSettings, Zone};
 use quotum::{Mode, Quota};
 
 use super::{EPOCH_MS, SECOND, base_plan};
@@ -30,7 +30,7 @@ const SOMETIMES: &[(&str, f64)] = &[
     ("the rest of a day was used", 0.5),
     ("the rest was used after a crash", 0.2),
     ("the rest was used after a change", 0.2),
-    ("a pod ignored a recount", 0.03),
+    ("a pod ignored a history", 0.03),
 ];
 
 const DAY_S: u64 = 86_400;
@@ -62,7 +62,7 @@ fn draw(seed: u64) -> Plan {
     plan.end = midnight + day * if is_real { 1 } else { 2 };
     plan.storm = plan.end;
     plan.interval = Duration::from_micros(tick);
-    let days = Days { bursts: Vec::new(), probes: Vec::new(), without_recounts: 0..0 };
+    let days = Days { bursts: Vec::new(), probes: Vec::new(), without_history: 0..0 };
     let mut draft = Draft { plan, days, rng, tick, healed: 0 };
     draft.configure_fleet();
     draft.configure_limits(day_s);
@@ -70,7 +70,7 @@ fn draw(seed: u64) -> Plan {
     for start in (midnight..draft.plan.end).step_by(day as usize) {
         draft.fill(start, start + day);
     }
-    draft.change_recounting();
+    draft.change_history();
     draft.plan.faults.sort_by_key(|it| it.at);
     Plan { days: Some(draft.days), ..draft.plan }
 }
@@ -89,9 +89,11 @@ impl Draft {
         plan.drain = plan.drain.max(20 * *tick);
         plan.clock_range_ms = rng.pick(&[5, 5, 300]);
         plan.drift_ppm = 0;
-        let setting = rng.below(5);
-        plan.losses.reclaiming = if setting == 0 { 0 } else { u64::MAX };
-        plan.losses.failover = setting > 2;
+        plan.losses.lost_pods = match rng.below(5) {
+            0 => LostPods::Keep,
+            1 | 2 => LostPods::Reclaim,
+            _ => LostPods::Failover,
+        };
     }
 
     fn configure_limits(&mut self, day_s: u64) {
@@ -150,7 +152,7 @@ impl Draft {
     }
 
     fn fault(&mut self, at: Micros) {
-        // The oldest pod polls, so it is chosen more often.
+        // The oldest pod takes over first, so it is chosen more often.
         let slot = self.rng.index(self.plan.slots + 1) % self.plan.slots;
         let length = self.ticks(1, 100);
         let same_slot = self.reuses_address();
@@ -210,8 +212,8 @@ impl Draft {
         at + pause * self.plan.slots as Micros
     }
 
-    /// In some seeds, replaces pods that take no part in recounts, or changes to such pods and back.
-    fn change_recounting(&mut self) {
+    /// In some seeds, replaces pods that exchange no history, or changes to such pods and back.
+    fn change_history(&mut self) {
         if self.rng.chance(0.25) {
             let upgrade = self.rng.between(self.plan.end / 5, self.plan.end * 3 / 4);
             let from = if self.rng.chance(0.5) { 0 } else { upgrade - self.ticks(10, 200) };
@@ -219,7 +221,7 @@ impl Draft {
                 self.roll_out(from);
             }
             self.roll_out(upgrade);
-            self.days.without_recounts = from..upgrade;
+            self.days.without_history = from..upgrade;
         }
     }
 }

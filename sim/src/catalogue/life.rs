@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quotum::Quota;
 use quotum::cluster::{ClusterConfig, Seeds};
-use quotum::ledger::{Directory, RosterSettings};
+use quotum::ledger::{Directory, LostPods, RosterSettings};
 
 use super::{SECOND, base_plan};
 use crate::Micros;
@@ -73,8 +73,8 @@ fn draw(seed: u64) -> Plan {
         plan.settings.first_window = cluster.first_window;
         plan.settings.on_silence = cluster.on_silence;
     }
-    plan.losses.failover = plan.preset.is_some() || seed % 3 == 2;
-    plan.losses.reclaiming = if plan.losses.failover || seed % 3 == 1 { u64::MAX } else { 0 };
+    let of_seed = [LostPods::Keep, LostPods::Reclaim, LostPods::Failover][seed as usize % 3];
+    plan.losses.lost_pods = if plan.preset.is_some() { LostPods::Failover } else { of_seed };
     let sites = rng.pick(&[1, 2, 2, 2]);
     let delay = rng.pick(&[1_000, 10_000, 40_000]);
     let mut draft = Draft { rng, tick, actions: VecDeque::new(), of_slot: Vec::new(), running: Vec::new(), sites };

@@ -1,5 +1,5 @@
-//! Scenarios in which pods die or are cut off, and no operator acts. A seed has the same faults with each setting of
-//! `lost_pods`. The fleet is offered three times its limit, on a static list or behind a Service.
+//! Scenarios in which pods die or are cut off, and no operator acts, with `lost_pods: keep`.
+//! The fleet is offered three times its limit, on a static list or behind a Service.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -13,43 +13,17 @@ use crate::fault::{Fault, Scheduled, Swarm};
 use crate::lost_pods::Usable;
 use crate::requirements::Requires;
 use crate::rng::Rng;
-use crate::scenario::{Discovery, Kubernetes, Plan, Promise, Readiness, Scenario};
+use crate::scenario::{Discovery, Kubernetes, Plan, Readiness, Scenario};
 use crate::workload::{Costs, Shape};
 
-pub(super) const SCENARIOS: &[Scenario] = &[
-    scenario(
-        "lost-keep",
-        "pods die or are cut off, also in rollouts: no excess, and only their shares are unusable",
-        |seed| draw(seed, 0),
-    ),
-    Scenario {
-        requires: Requires { sometimes: &[("a cut-off pod exceeded the limit", 0.05)], ..Requires::NOTHING },
-        ..scenario(
-            "lost-reclaim",
-            "the same with lost_pods: reclaim: 95% is usable, with only the stated excess",
-            |seed| draw(seed, u64::MAX),
-        )
-    },
-    scenario("lost-failover", "the same with lost_pods: failover, which promises the same in one cluster", |seed| {
-        let mut plan = draw(seed, u64::MAX);
-        plan.losses.failover = true;
-        plan
-    }),
-    scenario("lost-mixed", "the same with either setting on each pod", |seed| {
-        draw(seed, Rng::stream(seed, "mixed").next())
-    }),
-];
-
-const fn scenario(name: &'static str, description: &'static str, draw: fn(u64) -> Plan) -> Scenario {
-    Scenario {
-        name,
-        description,
-        default_seeds: 4 * CASES.len() as u64,
-        twice_every: 50,
-        draw,
-        requires: Requires::NOTHING,
-    }
-}
+pub(super) const SCENARIOS: &[Scenario] = &[Scenario {
+    name: "lost-keep",
+    description: "pods die or are cut off, also in rollouts: no excess, and only their shares are unusable",
+    default_seeds: 4 * CASES.len() as u64,
+    twice_every: 50,
+    draw,
+    requires: Requires::NOTHING,
+}];
 
 const CASES: [fn(&mut Draft); 8] = [
     Draft::deaths,
@@ -62,7 +36,7 @@ const CASES: [fn(&mut Draft); 8] = [
     Draft::storm,
 ];
 
-/// How soon after a death the whole limit must be usable with `reclaim`.
+/// How soon after a death has been confirmed the whole limit must be usable.
 const RECOVERY: Micros = 15 * SECOND;
 
 /// What is promised of a share, and during a rollout.
@@ -82,7 +56,7 @@ struct Draft {
     at: Micros,
 }
 
-fn draw(seed: u64, reclaiming: u64) -> Plan {
+fn draw(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "lost pods");
     let (slots, window_s) = (rng.pick(&[3, 3, 3, 4, 5]), if rng.chance(0.1) { 60 } else { 10 });
     let mut plan = base_plan(seed, &mut rng, slots, window_s);
@@ -104,7 +78,6 @@ fn draw(seed: u64, reclaiming: u64) -> Plan {
     plan.settings = RosterSettings { directory, first_window: FirstWindow::Wait, ..RosterSettings::default() };
     let (min_ready, linger) = rng.pick(&[(0, 0), (0, 0), (10 * SECOND, 5 * SECOND)]);
     plan.kubernetes = Some(Kubernetes { discovery, readiness: Readiness::Limiter, min_ready, linger });
-    plan.losses.reclaiming = reclaiming;
     let at = warm_up + rng.below(plan.window());
     let mut draft = Draft { plan, rng, at };
     CASES[seed as usize % CASES.len()](&mut draft);
@@ -139,18 +112,6 @@ impl Draft {
         self.plan.storm = self.plan.end;
     }
 
-    fn all_reclaim(&self) -> bool {
-        self.plan.losses.reclaiming == u64::MAX
-    }
-
-    /// Allows an excess, unless every pod has `keep`.
-    fn allow(&mut self, limits: f64, extra_halves: u64) {
-        if self.plan.losses.reclaiming != 0 {
-            self.plan.promise = Promise::Bounded { broken: "a live pod's share is reclaimed", limits: limits + 1e-9 };
-            self.plan.losses.extra_halves = extra_halves;
-        }
-    }
-
     /// Starts a rollout of `live` pods, and returns a time by which it has ended.
     fn roll_out(&mut self, at: Micros, last_death: Micros, live: usize) -> Micros {
         self.add(at..at + 1, Fault::Rollout);
@@ -169,19 +130,14 @@ impl Draft {
             self.add(at..until, Fault::LoseNode { pod, keeps_running: false });
         }
         let live = pods - dead;
-        let (mut rollout, mut settled) = (at + 30 * SECOND, at + 30 * SECOND);
+        let mut settled = at + 30 * SECOND;
         if self.rng.chance(0.8) {
-            rollout = at + self.rng.below(self.plan.window().max(40 * SECOND));
+            let rollout = at + self.rng.below(self.plan.window().max(40 * SECOND));
             settled = self.roll_out(rollout, at, live);
         }
         // A restart in place takes one more pod away for a while.
         self.require(at..NEVER, IN_ROLLOUT * (live - 1) as f64 / (pods - 1) as f64, 0.0);
         self.require(settled..NEVER, USABLE * live as f64 / pods as f64, 0.0);
-        if self.all_reclaim() {
-            self.require(at + RECOVERY..rollout.saturating_sub(self.plan.window()), USABLE, USABLE);
-            self.require(at + RECOVERY..NEVER, IN_ROLLOUT, IN_ROLLOUT);
-            self.require(settled..NEVER, USABLE, USABLE);
-        }
         self.plan.losses.is_connected = true;
         self.end_after(settled);
     }
@@ -198,9 +154,6 @@ impl Draft {
         let rollout = deaths[2] + self.rng.between(RECOVERY, 35 * SECOND);
         let settled = self.roll_out(rollout, deaths[2], 2);
         self.require(deaths[2]..NEVER, IN_ROLLOUT / 4.0, 0.0);
-        if self.all_reclaim() {
-            self.require(deaths[2] + RECOVERY..NEVER, IN_ROLLOUT, IN_ROLLOUT);
-        }
         self.end_after(settled);
     }
 
@@ -217,10 +170,6 @@ impl Draft {
         let dns_cache = if self.plan.uses_headless_service() { 35 * SECOND } else { 0 };
         let confirmed = deaths[3] + dns_cache + absent_for + RECOVERY;
         self.require(confirmed..NEVER, USABLE, USABLE);
-        // While a DNS cache lists them, the four dead pods are no minority among fewer than nine members.
-        if self.all_reclaim() && (dns_cache == 0 || self.plan.slots > deaths.len()) {
-            self.require(deaths[3] + RECOVERY..NEVER, USABLE, 0.0);
-        }
         self.end_after(confirmed);
     }
 
@@ -234,8 +183,6 @@ impl Draft {
         if self.rng.chance(0.3) {
             self.add(period.clone(), Fault::Pause { slot: 0 });
         }
-        self.plan.losses.cut_off = (0..count).collect();
-        self.allow(count as f64 / pods as f64, count as u64);
         if self.rng.chance(0.5) {
             // Pods take turns, so a cut-off pod's share may stay unspent. It could lend that, or hand it off at a restart.
             self.plan.workload.shape = Shape::Bursts;
@@ -271,11 +218,10 @@ impl Draft {
             self.cut(at..until, |from, to| from == pod || to == pod);
             at = until;
         }
-        self.allow(1.0 / 3.0, 1);
         self.heal(at);
     }
 
-    /// Random network faults and restarts. With `keep`, new pods never give up, because that may exceed the limit.
+    /// Random network faults and restarts. New pods never give up, because that may exceed the limit.
     fn storm(&mut self) {
         let (slots, window, phase, length) = (self.plan.slots, self.plan.window(), self.plan.phase, 50 * SECOND);
         let swarm = Swarm { slots, faults_end: length, window, phase: phase + self.at, new_slots: false };
@@ -290,7 +236,6 @@ impl Draft {
             self.add(at..until, Fault::CrashLoop { pod });
         }
         self.plan.settings.patience = Duration::from_secs(3_600);
-        self.allow(0.999, slots as u64 - 2);
         self.heal(self.at + length + 10 * SECOND);
     }
 

@@ -85,7 +85,7 @@ impl Additions {
             overlaps: rng.chance(0.4),
             has_long_responses: rng.chance(0.3),
             reboots: rng.chance(0.5),
-            adds_preset: rng.chance(0.15),
+            adds_preset: rng.chance(0.4),
         }
     }
 }

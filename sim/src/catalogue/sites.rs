@@ -1,5 +1,5 @@
 //! Scenarios with two or three unequal sites, each with its own DNS name, over slow links. A seed has the same faults
-//! with `lost_pods: keep` and `failover`. The fleet is offered six times its limit.
+//! with `lost_pods: keep`. The fleet is offered six times its limit.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -16,25 +16,14 @@ use crate::rng::Rng;
 use crate::scenario::{Plan, Promise, Scenario};
 use crate::workload::Costs;
 
-pub(super) const SCENARIOS: &[Scenario] = &[
-    scenario("sites-keep", "sites are cut off, lost, restarted and added: each keeps its share", |seed| {
-        draw(seed, false)
-    }),
-    scenario("sites-failover", "the same with lost_pods: failover: each side gets the whole limit", |seed| {
-        draw(seed, true)
-    }),
-];
-
-const fn scenario(name: &'static str, description: &'static str, draw: fn(u64) -> Plan) -> Scenario {
-    Scenario {
-        name,
-        description,
-        default_seeds: 6 * CASES.len() as u64,
-        twice_every: 50,
-        draw,
-        requires: Requires::NOTHING,
-    }
-}
+pub(super) const SCENARIOS: &[Scenario] = &[Scenario {
+    name: "sites-keep",
+    description: "sites are cut off, lost, restarted and added: each keeps its share",
+    default_seeds: 6 * CASES.len() as u64,
+    twice_every: 50,
+    draw,
+    requires: Requires::NOTHING,
+}];
 
 const CASES: [fn(&mut Draft); 5] =
     [Draft::long_cut, Draft::lost_site, Draft::rollout_in_cut, Draft::new_site, Draft::unreliable_link];
@@ -65,7 +54,7 @@ struct Draft {
     at: Micros,
 }
 
-fn draw(seed: u64, failover: bool) -> Plan {
+fn draw(seed: u64) -> Plan {
     let mut rng = Rng::stream(seed, "sites");
     let sizes = rng.pick::<&[usize]>(&[&[1, 1], &[1, 3], &[3, 1], &[2, 2], &[2, 3], &[3, 2], &[2, 1, 2], &[1, 2, 1]]);
     let of_slot: Vec<usize> = sizes.iter().enumerate().flat_map(|(site, pods)| vec![site; *pods]).collect();
@@ -85,7 +74,6 @@ fn draw(seed: u64, failover: bool) -> Plan {
     let delay = rng.pick(&[10, 75, 150]) * 1_000;
     let remote_name = rng.pick(&[RemoteName::Empty, RemoteName::Empty, RemoteName::Frozen, RemoteName::Current]);
     let sites = Sites { of_slot, delay, remote_name, outage: 0..0 };
-    plan.losses.failover = failover;
     let at = 20 * SECOND + rng.below(WINDOW);
     let mut draft = Draft { plan, sites, rng, at };
     CASES[seed as usize % CASES.len()](&mut draft);
@@ -115,20 +103,11 @@ impl Draft {
             }
         }
         self.sites.outage = self.at..period.end;
-        if self.plan.losses.failover {
-            self.plan.promise = Promise::Bounded { broken: "each side takes over", limits: 1.0 };
-            self.plan.losses.extra_halves = 2;
-        }
     }
 
     /// Requires fractions of the limits in every window that lies within a period.
     fn require(&mut self, period: Range<Micros>, deployment: f64, callers: f64) {
         self.plan.losses.usable.push(Usable { starts: period.start..period.end - WINDOW, deployment, callers });
-    }
-
-    /// Returns how many limits the two sides of a cut use together.
-    fn limits_in_cut(&self) -> f64 {
-        if self.plan.losses.failover { 2.0 } else { 1.0 }
     }
 
     /// A cut outlasts `absent_for`. Some last 20 minutes, with the default of 5.
@@ -138,7 +117,7 @@ impl Draft {
             (end, self.plan.settings.absent_for) = (self.at + 1_200 * SECOND, RosterSettings::default().absent_for);
         }
         self.cut(self.at..end, true);
-        self.require(self.at + RECOVERY..end, USABLE * self.limits_in_cut(), 0.0);
+        self.require(self.at + RECOVERY..end, USABLE, 0.0);
         self.heal(end);
     }
 
@@ -163,10 +142,7 @@ impl Draft {
         }
         self.sites.outage = at..returns;
         let survivors = pods.iter().filter(|site| **site == 0).count() as f64;
-        match self.plan.losses.failover {
-            true => self.require(at + RECOVERY..returns, USABLE, USABLE),
-            false => self.require(at + RECOVERY..returns, USABLE * survivors / pods.len() as f64, 0.0),
-        }
+        self.require(at + RECOVERY..returns, USABLE * survivors / pods.len() as f64, 0.0);
         self.heal(returns + ABSENT_FOR);
     }
 
@@ -175,15 +151,15 @@ impl Draft {
         let (pods, replaces_all) = (self.sites.of_slot.clone(), self.rng.chance(0.5));
         let mut at = self.at + self.rng.below(2 * ABSENT_FOR);
         // The other side counts a surge pod that reached it before the cut, and cannot learn that the old pod has left.
-        let is_surge_counted = at < self.at + CUT_SPREAD && !self.plan.losses.failover;
-        let usable = self.limits_in_cut() - if is_surge_counted { 1.0 / (pods.len() + 1) as f64 } else { 0.0 };
+        let is_surge_counted = at < self.at + CUT_SPREAD;
+        let usable = 1.0 - if is_surge_counted { 1.0 / (pods.len() + 1) as f64 } else { 0.0 };
         for (slot, site) in pods.iter().enumerate().filter(|(_, site)| replaces_all || **site == 0) {
             self.join(at, *site);
             at += JOIN;
             self.add(at..at + 1, Fault::Leave { slot });
         }
         let end = at + 2 * ABSENT_FOR;
-        if !self.plan.losses.failover && self.rng.chance(0.25) {
+        if self.rng.chance(0.25) {
             self.plan.settings.on_silence = OnSilence::Closed;
         } else {
             // The other side cannot count a surge pod, as in any partition (docs/internals/algorithm.md section 20).

@@ -236,7 +236,7 @@ impl World {
         });
         let given: BTreeSet<_> = given.map(|((key, window), _)| (key.limit, key.quota.unit(), window)).collect();
 
-        // The same datagram can complete a recount, whose result is transferred without a request.
+        // A takeover transfers rights without a request.
         let mut is_any_granted = false;
         let mut is_any_new = false;
         for (number, key, window) in requests {

@@ -230,9 +230,6 @@ impl World {
             )
         });
 
-        let window = self.true_ms() * 1_000 / self.plan.window();
-        self.replicas[replica].rejected_in.insert(window);
-
         self.measure_rejection(wrongful);
         if wrongful && self.is_steady() && self.oracle.fits_class(&request, decided_ms) {
             self.replicas[replica].calm_wrongful += 1;

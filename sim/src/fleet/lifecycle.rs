@@ -3,7 +3,6 @@
 //! Invariant: a process registers its address before its first lookup, and a leaving process runs until it has
 //! transferred its quota to its peers or its drain time is over.
 
-use std::collections::BTreeSet;
 
 use quotum::ledger::{Directory, Endpoint, FirstWindow, Ledger, LostPods, OnSilence, ReplicaId, RosterSettings};
 use quotum::{Limiter, Timestamp};
@@ -58,7 +57,6 @@ impl World {
             latest_ms: 0,
             calm_wrongful: 0,
             calm_offered: 0,
-            rejected_in: BTreeSet::new(),
         };
 
         let started = Timestamp::from_unix_ms(replica.local_ms(self.at, self.plan.phase));
@@ -113,7 +111,7 @@ impl World {
         }
 
         let limiter = self.limiter(&clock, version);
-        self.set_lost_pods(number, &limiter);
+        self.set_lost_pods(&limiter);
 
         if self.plan.persists_state {
             self.restore_state(number, &limiter);
@@ -178,26 +176,15 @@ impl World {
     }
 
     /// Sets how a new replica treats lost pods, according to the plan and the planted bug.
-    fn set_lost_pods(&self, number: usize, limiter: &Limiter) {
+    fn set_lost_pods(&self, limiter: &Limiter) {
         let canary = self.options.canary;
 
         if self.plan.preset.is_none() {
-            let reclaims = self.plan.losses.reclaiming >> (number % 64) & 1 == 1;
-            let is_inverted = matches!(canary, Some(Canary::ReclaimIgnored | Canary::KeepIgnored));
-            if reclaims != is_inverted {
-                limiter.set_lost_pods(LostPods::Reclaim);
-            }
-            if self.plan.losses.failover {
-                let is_planted = canary == Some(Canary::FailoverAsReclaim);
-                limiter.set_lost_pods(if is_planted { LostPods::Reclaim } else { LostPods::Failover });
-            }
-        } else if canary == Some(Canary::PresetKeeps) {
+            let is_planted = canary == Some(Canary::KeepIgnored);
+            limiter.set_lost_pods(if is_planted { LostPods::Reclaim } else { self.plan.losses.lost_pods });
+        } else if matches!(canary, Some(Canary::PresetKeeps | Canary::NoTakeover)) {
             limiter.set_lost_pods(LostPods::Keep);
         } else if canary == Some(Canary::PresetFailsOver) && self.plan.life.is_some() {
-            limiter.set_lost_pods(LostPods::Failover);
-        }
-
-        if canary == Some(Canary::NoTakeover) {
             limiter.set_lost_pods(LostPods::Failover);
         }
     }

@@ -46,11 +46,10 @@ impl World {
             builder = builder.max_parallel_requests(DEPLOYMENT, script.limit);
         }
 
-        let has_preset = (self.plan.life.is_some() && !self.lacks_preset()) || self.plan.buckets.is_some();
-        if has_preset
-            && self.options.canary != Some(Canary::NoTakeover)
-            && let Some(preset) = self.plan.preset
-        {
+        if self.lacks_preset() {
+            // A pod of 0.8.0 without a preset stores no usage. Nor does one with this preset, whose gossip the plan replaces.
+            builder = builder.preset(quotum::Preset::NeverExceed);
+        } else if let Some(preset) = self.plan.preset {
             builder = builder.preset(preset);
         }
         if self.plan.life.is_some() {

@@ -29,14 +29,8 @@ impl World {
 
         for (window, used) in windows.zip(used) {
             let start = window * length - origin;
-            let cut_off =
-                (0..self.replicas.len()).filter(|replica| losses.cut_off.contains(&self.replicas[*replica].slot));
-            let by_cut_off: i64 = cut_off.map(|replica| self.oracle.charged_by(replica, 0, window)).sum();
-            let by_others = (self.oracle.count(0, window).reserved - by_cut_off) as f64 / limit;
             let callers =
                 self.reserved.least_peak(&self.plan.callers, Timestamp::from_unix_ms(window * length / 1_000));
-
-            let unrequested = self.unrequested_by_sites(window);
 
             let mut require = |holds: bool, invariant, got: f64, bound: f64| {
                 if !holds {
@@ -49,35 +43,11 @@ impl World {
                 }
             };
 
-            require(losses.cut_off.is_empty() || by_others <= 1.0, "a reclaimed share is not lent", by_others, 1.0);
             require(losses.healed.is_none_or(|at| start < at) || used <= 1.0, "a returned pod is counted", used, 1.0);
             for usable in losses.usable.iter().filter(|usable| usable.starts.contains(&start)) {
-                // A fraction above 1 means that each side of a cut has a limit of its own.
-                let covered = if usable.deployment > 1.0 { used + unrequested } else { used };
-                require(covered >= usable.deployment, "live pods' shares are usable", used, usable.deployment);
+                require(used >= usable.deployment, "live pods' shares are usable", used, usable.deployment);
                 require(callers >= usable.callers, "callers' shares are usable", callers, usable.callers);
             }
-
-            if used > 1.0 {
-                self.reach("a cut-off pod exceeded the limit");
-            }
         }
-    }
-
-    /// Returns the fraction of a limit that the two sides of a cut have left unused while they rejected no request.
-    fn unrequested_by_sites(&self, window: u64) -> f64 {
-        let Some(sites) = &self.plan.losses.sites else { return 0.0 };
-        let limit = self.plan.quotas[0].amount() as f64;
-
-        let unrequested = |is_site_zero: bool| {
-            let is_on_side = |replica: &usize| (sites.of_slot[self.replicas[*replica].slot] == 0) == is_site_zero;
-            let side = (0..self.replicas.len()).filter(is_on_side);
-            if side.clone().any(|replica| self.replicas[replica].rejected_in.contains(&window)) {
-                return 0.0;
-            }
-            let used: i64 = side.map(|replica| self.oracle.charged_by(replica, 0, window)).sum();
-            (1.0 - used as f64 / limit).max(0.0)
-        };
-        unrequested(true) + unrequested(false)
     }
 }

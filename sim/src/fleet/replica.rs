@@ -2,7 +2,7 @@
 //!
 //! Invariant: a process's state is lost when it dies, but what clients and the upstream observed is kept.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap};
 use std::fmt;
 use std::future::Future;
 use std::net::SocketAddr;
@@ -56,8 +56,6 @@ pub(super) struct Replica {
     /// quota, and all those offered.
     pub(super) calm_wrongful: u64,
     pub(super) calm_offered: u64,
-    /// The numbers of the first quota's windows in which it has rejected a request.
-    pub(super) rejected_in: BTreeSet<u64>,
 }
 
 /// The quota that a replica owns in one window, spent or not.

@@ -183,6 +183,9 @@ fn documented_defaults_match_parser() {
             let written = parsed_debug(&config).replace("has_default_wait: false", "has_default_wait: true");
             // A written `max_bodies` also applies under a memory limit.
             let written = written.replace("is_max_bodies_set: true", "is_max_bodies_set: false");
+            // A written weight also overrides an inferred one.
+            let written = written.replace("has_cached_weight: true", "has_cached_weight: false");
+            let written = written.replace("output_weight: Some(1)", "output_weight: None");
             assert_eq!(written, absent, "{path}: {default}");
             compared += 1;
         } else if default == "required" {

@@ -428,7 +428,7 @@ impl<'a> Reader<'a> {
         };
 
         let mut deployment = self.with_terms(entry, deployment, base_model.as_deref());
-        deployment.max_parallel_requests = self.max_parallel_requests(entry, &deployment);
+        self.set_slots(entry, &mut deployment);
         // Daily limits are added after `with_terms`, which rebuilds each quota as a limit per minute.
         let daily = self.daily(entry);
         if !daily.is_empty() {

@@ -7,11 +7,11 @@ use serde_json::Value;
 
 use super::limits::no_limit;
 use super::{Entry, Reader};
-use crate::config::model::deployment::Deployment;
+use crate::config::model::deployment::{Deployment, PodSlots};
 use crate::config::yaml::setting::FieldsById;
-use crate::config::yaml::tree::{json_of, locate};
+use crate::config::yaml::tree::locate;
 use crate::pod::settings;
-use crate::pod::terms::{PARALLEL_ADVICE, ParallelLimit, ParallelSetting};
+use crate::pod::terms::{self, PARALLEL_ADVICE, ParallelLimit, ParallelSetting};
 
 pub(super) const FIELD: &str = "max_parallel_requests";
 pub(super) const ROUTER_FIELD: &str = "default_max_parallel_requests";
@@ -24,8 +24,8 @@ const MAX_NAMED: usize = 5;
 pub(in crate::config) struct Parallel {
     /// Whether `QUOTUM_PARALLEL` makes LiteLLM's own settings fleet-wide.
     is_fleet: bool,
-    /// The settings that are not enforced, each with the models that it applies to in LiteLLM.
-    unenforced: BTreeMap<ParallelSetting, BTreeSet<String>>,
+    /// The settings that each pod counts for itself, each with the models that it applies to.
+    per_pod: BTreeMap<ParallelSetting, BTreeSet<String>>,
     pub(in crate::config) fields: FieldsById,
 }
 
@@ -43,8 +43,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Returns an entry's fleet-wide limit. `deployment` has the value from `model_info.quotum`, if there is one.
-    pub(super) fn max_parallel_requests(&mut self, entry: &Entry<'a>, deployment: &Deployment) -> Option<u32> {
+    /// Sets an entry's limit on requests in flight. `deployment` has the value from `model_info.quotum`, if there is one.
+    pub(super) fn set_slots(&mut self, entry: &Entry<'a>, deployment: &mut Deployment) {
         let router = self.file.map("router_settings");
         // LiteLLM does not take this parameter from `default_litellm_params` or a credential.
         let source = |setting: ParallelSetting| match setting {
@@ -55,8 +55,7 @@ impl<'a> Reader<'a> {
         let is_fleet = self.read.parallel.is_fleet;
         let mut value_of = |setting| match source(setting) {
             (None, _) => Value::Null,
-            (Some(written), field) if is_fleet => self.resolved(written, &field),
-            (Some(written), _) => json_of(&written.value),
+            (Some(written), field) => self.resolved(written, &field),
         };
         let params = value_of(ParallelSetting::Params);
         let default = value_of(ParallelSetting::RouterDefault);
@@ -78,7 +77,14 @@ impl<'a> Reader<'a> {
                 self.ignored.insert(format!("{} (as in LiteLLM, 0 means no limit)", setting.field()));
             }
             ParallelLimit::PerProcess(setting) => {
-                self.read.parallel.unenforced.entry(setting).or_default().insert(deployment.model.clone());
+                let written = if setting == ParallelSetting::Params { &params } else { &default };
+                match terms::max_parallel_requests(written) {
+                    Ok(limit) => {
+                        deployment.pod_slots = Some(PodSlots { name: deployment.id.clone(), limit });
+                        self.read.parallel.per_pod.entry(setting).or_default().insert(deployment.model.clone());
+                    }
+                    Err(problem) => _ = self.ignored.insert(format!("{} ({})", setting.field(), problem.message)),
+                }
             }
             ParallelLimit::Fleet(_, setting) => {
                 let (at, field) = setting.map(located).unwrap_or_else(|| {
@@ -90,10 +96,10 @@ impl<'a> Reader<'a> {
             }
         }
 
-        limit.enforced()
+        deployment.max_parallel_requests = limit.enforced();
     }
 
-    /// Returns the warning about LiteLLM's settings that are not enforced.
+    /// Returns the warning about LiteLLM's settings that each pod counts for itself.
     pub(super) fn parallel_warning(&self) -> Option<String> {
         let describe = |(setting, models): (&ParallelSetting, &BTreeSet<String>)| {
             let named: Vec<&str> = models.iter().take(MAX_NAMED).map(String::as_str).collect();
@@ -102,11 +108,15 @@ impl<'a> Reader<'a> {
             format!("{} ({}{more})", setting.field(), named.join(", "))
         };
 
-        let settings: Vec<String> = self.read.parallel.unenforced.iter().map(describe).collect();
+        let settings: Vec<String> = self.read.parallel.per_pod.iter().map(describe).collect();
         let verb = if settings.len() == 1 { "is" } else { "are" };
         let unless = if self.is_offline { " unless the pod has QUOTUM_PARALLEL=fleet" } else { "" };
         (!settings.is_empty()).then(|| {
-            format!("{}: {} {verb} not enforced{unless}. {PARALLEL_ADVICE}", self.name, settings.join(" and "))
+            format!(
+                "{}: {} {verb} counted on each pod separately{unless}. {PARALLEL_ADVICE}",
+                self.name,
+                settings.join(" and ")
+            )
         })
     }
 

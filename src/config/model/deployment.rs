@@ -36,6 +36,8 @@ pub struct Deployment {
     pub quotas: Vec<Quota>,
     /// The maximum number of requests in flight across all pods.
     pub max_parallel_requests: Option<u32>,
+    /// LiteLLM's own limit on requests in flight, which applies unless there is one for the fleet.
+    pub(crate) pod_slots: Option<PodSlots>,
     pub limit_id: Option<String>,
     /// The classes of callers that share its limit.
     pub classes: Classes,
@@ -77,6 +79,14 @@ pub struct Deployment {
     pub(crate) dollars: super::dollars::Dollars,
 }
 
+/// A limit on requests in flight that each pod counts for itself.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct PodSlots {
+    /// The id of the deployment that sets it. Its aliases share the slots.
+    pub(crate) name: String,
+    pub(crate) limit: u32,
+}
+
 impl Deployment {
     /// Returns a deployment with the default of every other setting.
     pub(crate) fn new(id: String, model: String, upstream: Uri) -> Self {
@@ -91,6 +101,7 @@ impl Deployment {
             timeouts: Timeouts::default(),
             quotas: Vec::new(),
             max_parallel_requests: None,
+            pod_slots: None,
             limit_id: None,
             classes: Classes::default(),
             mode: Mode::Strict,

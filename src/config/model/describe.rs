@@ -42,7 +42,8 @@ impl Deployment {
     pub(crate) fn describe_limits(&self) -> String {
         let quotas = self.quotas.iter().filter(|quota| quota.amount() < crate::Quota::MAX_AMOUNT);
         let mut limits: Vec<String> = quotas.map(ToString::to_string).collect();
-        limits.extend(self.max_parallel_requests.map(describe_slots));
+        let of_pod = self.pod_slots.as_ref().map(|slots| format!("max_parallel_requests {} on each pod", slots.limit));
+        limits.extend(self.max_parallel_requests.map(describe_slots).or(of_pod));
         limits.extend(self.dollars.describe_budgets(&self.id));
         if limits.is_empty() { "no limit".to_owned() } else { limits.join(", ") }
     }

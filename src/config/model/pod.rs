@@ -23,8 +23,8 @@ use crate::pod::preset::Choices;
 /// The complete configuration of one pod.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// The preset that the environment or a file names. The other fields already have their final values.
-    pub preset: Option<Preset>,
+    /// The other fields already have their final values.
+    pub preset: Preset,
     /// Whether `QUOTUM_DRY_RUN` is set. The deployments and Envoy's service then already only observe.
     pub(crate) is_dry_run: bool,
     /// This pod's node name.
@@ -201,6 +201,13 @@ pub struct Flags {
     pub proxy_listen: Option<String>,
     /// Whether the command was started as `ratelimit`, as a drop-in replacement for envoyproxy/ratelimit.
     pub is_ratelimit: bool,
-    /// Set in a reload, which takes its defaults from the preset that the pod was started with, even if that is none.
-    pub running_preset: Option<Option<Preset>>,
+    /// Set in a reload, which takes its defaults from the settings that the pod was started with.
+    pub running: Option<Running>,
+}
+
+/// The settings of a running pod on which the defaults of others depend.
+#[derive(Clone, Copy, Debug)]
+pub struct Running {
+    pub preset: Preset,
+    pub lost_pods: LostPods,
 }

@@ -21,6 +21,7 @@ use super::model::scalar::address;
 use super::yaml::setting::{Check, Setting, Text, name};
 use super::{Deployment, Environment, Pods, Reserve, TokenSource, litellm};
 use crate::cluster::{ClusterConfig, KeyRing, Seeds};
+use crate::ledger::LostPods;
 use crate::ledger::MAX_LEAD;
 use crate::pod::kubernetes::{self, ApiServerError};
 use crate::pod::settings::{self, EnvError};
@@ -54,8 +55,10 @@ pub(in crate::config) fn check(
     let litellm_at = file.litellm_config.as_ref().map_or(Location::UNKNOWN, |path| path.referenced);
     let names_litellm = file.litellm_config.is_some();
     let mut litellm = file.litellm_config.and_then(|path| check.litellm(path)).or(litellm).unwrap_or_default();
-    let named_preset = check.preset(file.preset, litellm.preset.take());
-    let preset = flags.running_preset.unwrap_or(named_preset);
+    let named_preset = check.preset(file.preset, litellm.preset.take()).unwrap_or_default();
+    let preset = flags.running.map_or(named_preset, |running| running.preset);
+    let gossip = check.gossip(file.gossip, preset, flags);
+    check.takes_over = flags.running.map_or(gossip.lost_pods, |running| running.lost_pods) != LostPods::Keep;
     let knows_all_models = !names_litellm || !litellm.deployments.is_empty();
 
     let prices_file = check.pick(&None, "", "QUOTUM_PRICES_FILE", file.prices_file, "prices_file");
@@ -105,8 +108,7 @@ pub(in crate::config) fn check(
     let clock_ahead = check.pick(&None, "", "QUOTUM_CLOCK_AHEAD", file.node.clock_ahead, "node.clock_ahead");
     let clock_ahead = check.within(clock_ahead, (Duration::ZERO, MAX_LEAD));
 
-    let gossip = check.gossip(file.gossip, preset, flags);
-    if let Some((preset, env)) = preset.zip(env) {
+    if let Some(env) = env {
         check.warnings.extend(gossip.choices().warnings(preset, env));
     }
 
@@ -115,7 +117,7 @@ pub(in crate::config) fn check(
     let max_callers = check.pick(&None, "", "QUOTUM_MAX_CALLERS", file.node.max_callers, "node.max_callers");
     let max_callers = check.parsed(max_callers, parse_max_callers).unwrap_or(crate::DEFAULT_CALLERS);
     let mut proxy = check.proxy(file.proxy, litellm.credentials, network, max_callers, flags);
-    proxy.default_overruns = preset.map(Into::into).unwrap_or_default();
+    proxy.default_overruns = preset.into();
     check.price(&mut deployments, prices_file.as_ref(), &proxy.callers);
 
     // Only a pod that serves the built-in stub keeps its admin port on loopback.
@@ -284,12 +286,8 @@ impl Check<'_> {
         self.parsed(setting, name).unwrap_or_else(|| ClusterConfig::new(Seeds::Alone).node)
     }
 
-    fn gossip(&mut self, file: self::file::Gossip, preset: Option<Preset>, flags: &Flags) -> Gossip {
-        let mut defaults = ClusterConfig::new(Seeds::Alone);
-        if let Some(preset) = preset {
-            defaults = defaults.preset(preset);
-        }
-        let default_lost_pods = preset.map(|preset| preset.values().lost_pods).unwrap_or_default();
+    fn gossip(&mut self, file: self::file::Gossip, preset: Preset, flags: &Flags) -> Gossip {
+        let defaults = ClusterConfig::new(Seeds::Alone).preset(preset);
 
         let cluster = self.pick(&flags.cluster, "--cluster", "QUOTUM_CLUSTER", file.cluster, "gossip.cluster");
         let cluster = self.parsed(cluster, name).unwrap_or(defaults.cluster);
@@ -340,6 +338,7 @@ impl Check<'_> {
         let on_silence = self.pick(&None, "", "QUOTUM_ON_SILENCE", file.on_silence, "gossip.on_silence");
         let patience = self.pick(&None, "", "QUOTUM_PATIENCE", file.patience, "gossip.patience");
         let first_window = self.pick(&None, "", "QUOTUM_FIRST_WINDOW", file.first_window, "gossip.first_window");
+        let first_window = self.parsed(first_window, settings::first_window).unwrap_or(defaults.first_window);
         Gossip {
             cluster,
             listen,
@@ -351,10 +350,10 @@ impl Check<'_> {
             key_file: path,
             insecure: file.insecure,
             absent_for: self.parsed(absent_for, settings::absent_for).unwrap_or(defaults.absent_for),
-            lost_pods: self.parsed(lost_pods, settings::parse_lost_pods).unwrap_or(default_lost_pods),
+            lost_pods: self.parsed(lost_pods, settings::parse_lost_pods).unwrap_or(preset.lost_pods(first_window)),
             on_silence: self.parsed(on_silence, settings::on_silence).unwrap_or(defaults.on_silence),
             patience: self.parsed(patience, settings::patience).unwrap_or(defaults.patience),
-            first_window: self.parsed(first_window, settings::first_window).unwrap_or(defaults.first_window),
+            first_window,
         }
     }
 

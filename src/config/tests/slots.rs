@@ -133,7 +133,7 @@ fn litellms_own_settings_are_fleet_wide_only_on_request() {
     assert_eq!(limits(&config), [Some(2), None, None, None, None]);
     let remarks = config.remarks.concat();
     for part in [
-        "litellm_params.max_parallel_requests (m1, m2) and router_settings.default_max_parallel_requests (m3) are not",
+        "litellm_params.max_parallel_requests (m1, m2) and router_settings.default_max_parallel_requests (m3) are counted on each pod",
         "set QUOTUM_PARALLEL=fleet, or set model_info.quotum.max_parallel_requests",
         "divided by the number of pods",
         "models without a limit (set tpm or rpm): m1, m2, m4",
@@ -146,7 +146,7 @@ fn litellms_own_settings_are_fleet_wide_only_on_request() {
         assert_eq!(limits(&config), [Some(2), Some(3), Some(from_variable), Some(5), None]);
         let remarks = config.remarks.concat();
         assert_eq!(remarks.contains("SLOTS is not set"), from_variable == 5);
-        assert!(!remarks.contains("not enforced") && remarks.contains("0 means no limit"), "{remarks}");
+        assert!(!remarks.contains("on each pod") && remarks.contains("0 means no limit"), "{remarks}");
     }
 }
 

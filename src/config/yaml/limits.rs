@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde_saphyr::{Location, Spanned};
 
 use super::section::Section;
-use super::setting::{Check, Text, integer, or_default};
+use super::setting::{Check, Text, integer};
 use super::tree::{Tree, json_of};
 use crate::config::model::scalar::duration;
 use crate::layer::parts::{Profile, paired_bucket};
@@ -29,8 +29,7 @@ pub(in crate::config) struct Limit {
     pub(in crate::config) parts: Option<Spanned<Tree>>,
     pub(in crate::config) burst: Option<Spanned<Tree>>,
     pub(in crate::config) time_zone: Option<Spanned<Tree>>,
-    #[serde(deserialize_with = "or_default")]
-    pub(in crate::config) at_once: bool,
+    pub(in crate::config) at_once: Option<bool>,
     /// Only in the callers file.
     pub(in crate::config) mode: Text,
 }
@@ -153,7 +152,11 @@ fn quota(section: &mut Section<'_, '_>, written: Limit, profile: &Profile) -> Op
     let quota = quota.ok()?;
 
     let quota = if names_kind { quota } else { profile.with_default_kind(quota) };
-    Some(if written.at_once { quota.at_once() } else { quota })
+    Some(match written.at_once {
+        Some(true) => quota.at_once(),
+        None if section.check.takes_over && quota.is_released_gradually() => quota.at_once(),
+        _ => quota,
+    })
 }
 
 /// Parses a window kind. `beside` has the options that are written next to `kind` instead of inside it.

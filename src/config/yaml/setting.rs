@@ -49,6 +49,8 @@ pub(in crate::config) struct Check<'a> {
     pub(in crate::config) price_fields: FieldsById,
     /// Where each deployment's `max_parallel_requests` is set.
     pub(in crate::config) slot_fields: FieldsById,
+    /// Whether the pods take over. Deployments' long windows are then released at once by default.
+    pub(in crate::config) takes_over: bool,
 }
 
 /// The place and the field of a setting, by deployment id.
@@ -66,6 +68,7 @@ impl<'a> Check<'a> {
             files: Vec::new(),
             price_fields: FieldsById::new(),
             slot_fields: FieldsById::new(),
+            takes_over: false,
         }
     }
 }

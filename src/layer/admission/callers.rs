@@ -331,7 +331,6 @@ impl<'a> CallerAdmission<'a> {
                 burst_wait_left: stopwatch.left(max, true),
                 was_queued,
                 is_final: was_queued && self.payers.has_spent_budget(),
-                waits_for_refunds: true,
                 can_queue: rejection.payer.caller.can_queue(),
             };
             // All deployments share this obstacle, so there is no other to wait for, and any other step is a rejection.

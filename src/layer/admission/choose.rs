@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::Denied;
 
 /// Default of a deployment's `wait`.
-pub const WAIT: Duration = Duration::from_secs(5);
+pub const WAIT: Duration = crate::limiter::policy::WAIT;
 
 /// Default of `burst_wait` if `wait` is not set either. Load balancers commonly time out after 60 s
 /// (docs/decisions/0037).

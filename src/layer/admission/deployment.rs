@@ -35,8 +35,6 @@ pub struct Deployment {
     /// Maximum time that a request waits for quota at this deployment.
     pub burst_wait: Duration,
     pub profile: &'static Profile,
-    /// If false, a request waits only for quota from peers.
-    pub(in crate::layer) waits_for_refunds: bool,
     /// Whether `wait` is not written, so that a request which has queued for its caller's slots keeps that `wait`.
     pub(crate) has_default_wait: bool,
     pub(in crate::layer) backlogs: Backlogs,
@@ -74,7 +72,6 @@ impl Deployment {
             meter,
             burst_wait,
             profile,
-            waits_for_refunds: true,
             has_default_wait: false,
             backlogs: Backlogs::default(),
             poll_queues: PollQueues::default(),

@@ -213,10 +213,9 @@ impl<'a> Reserver<'a> {
             self.metrics.decided(begun.elapsed());
             decision
         } else {
-            // None of these counts a rejection, which `Selector::rejection` does once for the whole request.
-            // `uncounted` waits for quota from peers but not for refunds, and `tentative` does so only briefly.
+            // Neither counts a rejection, which `Selector::rejection` does once for the whole request.
+            // `tentative` waits only briefly, for quota from peers.
             let mut acquire = match (wait, handle.acquire(claim)) {
-                (QuotaWait::Queue, acquire) if !deployment.waits_for_refunds => acquire.uncounted(),
                 (QuotaWait::Queue, acquire) => {
                     let max = MaxWaits::at(deployment);
                     let wait = self.stopwatch.ordinary_wait(max);

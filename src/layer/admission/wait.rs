@@ -269,7 +269,6 @@ impl<'w, 'a, C: Candidate> CandidateWait<'w, 'a, C> {
             burst_wait_left: reserver.stopwatch.left(max, true).min(LONGEST_WAIT),
             was_queued: reserver.was_queued() || reserver.callers.is_some_and(|callers| callers.was_queued),
             is_final: *is_final,
-            waits_for_refunds: deployment.waits_for_refunds,
             can_queue: deployment.handle.can_queue(),
         }
     }

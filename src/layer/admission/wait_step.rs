@@ -40,8 +40,6 @@ pub(super) struct Situation {
     pub(super) was_queued: bool,
     /// Whether the candidate's own queue has already rejected it, or a spent budget is going to.
     pub(super) is_final: bool,
-    /// Whether the deployment lets new requests wait for more than its own quota and slots.
-    pub(super) waits_for_refunds: bool,
     /// False in a pod that is shutting down.
     pub(super) can_queue: bool,
 }
@@ -86,8 +84,6 @@ impl Situation {
             Cause::Slot if !wait_left.is_zero() => WaitStep::QueueForSlot(wait_left),
             // Each try itself waits this long for the peer.
             Cause::Peer if wait_left > STEP_WAIT => WaitStep::Poll(wait_left.saturating_sub(STEP_WAIT)),
-            // Such a deployment lets a new request wait only for the causes above.
-            _ if !was_queued && !self.waits_for_refunds => WaitStep::Watch,
             // Lasting overload rejects new requests, but not those that are already queued.
             Cause::Refunds { is_overloaded } if !burst_wait_left.is_zero() && (was_queued || !is_overloaded) => {
                 WaitStep::PollForRefunds(burst_wait_left)
@@ -136,7 +132,6 @@ mod tests {
                 burst_wait_left: BURST_WAIT,
                 was_queued: false,
                 is_final: false,
-                waits_for_refunds: true,
                 can_queue: true,
             };
             let queued = Situation { was_queued: true, ..new };

@@ -27,7 +27,7 @@ impl MaxWaits {
     /// Returns the longest waits of these deployments. Those that do not wait for refunds count only for peers.
     pub fn of<'a>(deployments: impl IntoIterator<Item = &'a Deployment>) -> Self {
         deployments.into_iter().fold(Self::default(), |longest, deployment| {
-            let own = if deployment.waits_for_refunds { Self::at(deployment) } else { Self::default() };
+            let own = Self::at(deployment);
             Self {
                 wait: longest.wait.max(own.wait),
                 burst_wait: longest.burst_wait.max(own.burst_wait),

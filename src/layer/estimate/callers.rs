@@ -86,9 +86,8 @@ pub(in crate::layer) fn span(quota: Quota) -> Duration {
 
 impl CallerEstimates {
     /// Returns estimates for the tower layer, in which only the preset decides about overruns.
-    pub(crate) fn for_preset(preset: Option<Preset>) -> Self {
-        let repays_overruns = preset.is_some_and(|preset| preset.values().repays_overruns);
-        Self { repays_overruns: repays_overruns.into(), ..Self::default() }
+    pub(crate) fn for_preset(preset: Preset) -> Self {
+        Self { repays_overruns: preset.values().repays_overruns.into(), ..Self::default() }
     }
 
     /// Sets how new requests reserve. Debts and histories are kept.

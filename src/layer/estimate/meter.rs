@@ -57,8 +57,8 @@ pub enum Reserve {
 impl Reserve {
     /// Returns the value of a deployment that does not set one.
     #[doc(hidden)]
-    pub fn default_for(preset: Option<crate::Preset>) -> Self {
-        if preset.is_some_and(|preset| preset.values().reserves_bound) { Self::Bound } else { Self::Auto }
+    pub fn default_for(preset: crate::Preset) -> Self {
+        if preset.values().reserves_bound { Self::Bound } else { Self::Auto }
     }
 }
 

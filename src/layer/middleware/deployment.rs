@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::price::ModelPrice;
 use super::provider::Provider;
 use crate::Handle;
+use crate::layer::admission::choose::{BURST_WAIT, WAIT};
 use crate::layer::admission::deployment::{self, Settings};
 use crate::layer::admission::selector::{Bill, Candidate, Request};
 use crate::layer::estimate::meter::{Metering, Reserve};
@@ -77,10 +78,9 @@ impl Deployment {
     }
 
     /// Lets a request wait for refunds and for the next window, if it is likely to be admitted in time: for up to
-    /// [`Policy::wait`](crate::Policy::wait), and in a burst for up to `wait`. `quotum serve` uses 5 s and 50 s.
+    /// [`Policy::wait`](crate::Policy::wait), and in a burst for up to `wait`.
     ///
-    /// With a [`Preset`](crate::Preset), the default is 50 s, or `Policy::wait` if that differs from the preset's.
-    /// Without one, a request waits only for quota from peers. All waiting needs a running `Pod` or `Cluster`.
+    /// The default is 50 s, or `Policy::wait` if you have changed that. All waiting needs a running `Pod` or `Cluster`.
     #[must_use]
     pub fn burst_wait(self, wait: Duration) -> Self {
         self.with(|options| options.burst_wait = Some(wait))
@@ -104,25 +104,21 @@ impl Deployment {
             tokenizer: Tokenizer::of_model(model),
             ..Metering::default()
         });
-        // A `wait` that differs from the preset's was chosen by the program, so it applies to bursts too.
-        let burst_wait = options.burst_wait.or_else(|| {
-            let preset = handle.preset()?.values();
-            let wait = handle.policy().wait;
-            Some(if wait == preset.wait { preset.burst_wait } else { wait })
-        });
+        // A `wait` that differs from the default was chosen by the program, so it applies to bursts too.
+        let wait = handle.policy().wait;
+        let burst_wait = options.burst_wait.unwrap_or(if wait == WAIT { BURST_WAIT } else { wait });
 
         let output = profile.output_weight([model]).unwrap_or(profile.counting.output);
         let settings = Settings {
             metering: Metering { cached_input: metering.cached_input.or(profile.cached_input), ..metering },
             counting: Counting { output, ..profile.counting },
             model,
-            burst_wait: burst_wait.unwrap_or_default(),
+            burst_wait,
             profile,
             inferred: None,
         };
 
-        let mut limits = deployment::Deployment::new(handle, settings, None);
-        limits.waits_for_refunds = burst_wait.is_some();
+        let limits = deployment::Deployment::new(handle, settings, None);
         Self(Arc::new(Configured { limits, options }))
     }
 }

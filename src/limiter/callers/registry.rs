@@ -161,7 +161,7 @@ impl Registry {
     }
 
     /// Enables usage reports in all present and future tables.
-    pub(super) fn report_usage(&self) {
+    pub(in crate::limiter) fn report_usage(&self) {
         let tables = self.tables.write().ignore_poison();
         self.reports_usage.store(true, Ordering::Relaxed);
         drop(tables);

@@ -120,7 +120,7 @@ impl Caller {
     ///
     /// If that replica does not reply within 250 ms, the request keeps asking until another takes its place, which takes
     /// about a second. It does so within the longest [`Policy::wait`](crate::Policy::wait) of the limiter's deployments.
-    /// A limiter without deployments uses that of its [`Preset`](crate::Preset).
+    /// A limiter without deployments uses the default one.
     ///
     /// In a window longer than a minute, it waits up to 1 s for a loan if this replica's share is too small. It then
     /// waits until a second replica has the reservation, which normally takes one round trip.

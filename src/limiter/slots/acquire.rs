@@ -25,7 +25,7 @@ impl Slot {
     pub fn is_over_limit(&self) -> bool {
         let limit = self.0.limit();
         let key = self.0.key();
-        let in_flight = || self.0.inner().lock().ledger.slots().figures(key..=key).fleet_running;
+        let in_flight = || self.0.inner().lock().ledger.slots(self.0.scope()).figures(key..=key).fleet_running;
         !limit.is_enforced && in_flight() > limit.slots.into()
     }
 
@@ -36,7 +36,7 @@ impl Slot {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        self.0.inner().with_core(|core, now| core.ledger.use_slots(now).release(self.0.key(), now));
+        self.0.inner().with_core(|core, now| core.ledger.use_slots_of(self.0.scope(), now).release(self.0.key(), now));
     }
 }
 
@@ -102,7 +102,7 @@ impl Future for AcquireSlot {
                     // Reconfiguration takes the same lock, so the limit cannot change before it is applied.
                     *source = source.current();
                     let wait = core.ledger.is_driven().then_some(*wait);
-                    let slots = core.ledger.use_slots(now);
+                    let slots = core.ledger.use_slots_of(source.scope(), now);
                     let outcome = slots.acquire(source.key(), source.limit(), wait, now);
                     if let Outcome::Queued(id) = outcome
                         && *awaits_recovery
@@ -142,7 +142,7 @@ impl Drop for AcquireSlot {
     fn drop(&mut self) {
         let State::Queued(id) = self.state else { return };
         self.source.inner().with_core(|core, now| {
-            let slots = core.ledger.use_slots(now);
+            let slots = core.ledger.use_slots_of(self.source.scope(), now);
             let decision = core.slot_waiters.remove(&id).or_else(|| slots.cancel(id, now));
             if decision == Some(Ok(())) {
                 slots.release(self.source.key(), now);

@@ -71,7 +71,7 @@ impl Handle {
     #[inline]
     pub fn slots(&self) -> Option<Slots> {
         let handle = self.current();
-        handle.deployment.max_parallel_requests.map(|_| Slots(Source::Deployment(handle.clone())))
+        handle.deployment.slots.as_ref().map(|_| Slots(Source::Deployment(handle.clone())))
     }
 }
 
@@ -146,7 +146,8 @@ impl Slots {
         // Reconfiguration takes the same lock, so the limit cannot change before it is applied.
         let (source, outcome) = self.0.inner().with_core(|core, now| {
             let source = self.0.current();
-            let outcome = core.ledger.use_slots(now).acquire(source.key(), source.limit(), None, now);
+            let outcome =
+                core.ledger.use_slots_of(source.scope(), now).acquire(source.key(), source.limit(), None, now);
             (source, outcome)
         });
 
@@ -164,7 +165,7 @@ impl Slots {
     #[cfg(feature = "tower")]
     pub(crate) fn has_queue(&self) -> bool {
         let key = self.0.key();
-        let figures = self.0.inner().lock().ledger.slots().figures(key..=key);
+        let figures = self.0.inner().lock().ledger.slots(self.0.scope()).figures(key..=key);
         figures.fleet_running + figures.fleet_waiting + figures.unreachable > self.limit().into()
     }
 

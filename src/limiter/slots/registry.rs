@@ -1,10 +1,11 @@
 //! The limits on requests in flight that a limiter has, and their status.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use super::error::{MAX_PARALLEL_REQUESTS, SlotDenied};
-use crate::ledger::{LimitId, Mode, Timestamp};
+use crate::ledger::{LimitId, Mode, SlotScope, Timestamp};
 use crate::limiter::shared::{CallerSlotLimit, Core, Handle, Inner, Limiter, SlotRecord};
 use crate::protocols::slots::{Key, Limit};
 
@@ -35,6 +36,15 @@ pub struct SlotStatus {
     pub rejected: u64,
 }
 
+/// A deployment's limit on requests in flight.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(in crate::limiter) struct SlotLimit {
+    /// Deployments with the same name share the slots.
+    pub(in crate::limiter) name: Arc<str>,
+    pub(in crate::limiter) slots: u32,
+    pub(in crate::limiter) scope: SlotScope,
+}
+
 impl Limiter {
     /// Returns the state of every limit on requests in flight: those of deployments, and then the per-caller ones.
     pub fn slot_limits(&self) -> Vec<SlotStatus> {
@@ -47,7 +57,7 @@ impl Limiter {
             let key = |caller| Key { limit: LimitId::of(name).bits(), caller };
             // The caller 0 is the key of a deployment's slots, and callers have all other values.
             let keys = if *is_per_caller { key(1)..=key(u64::MAX) } else { key(0)..=key(0) };
-            let figures = core.ledger.slots().figures(keys);
+            let figures = core.ledger.slots(record.scope).figures(keys);
 
             Some(SlotStatus {
                 name: Arc::clone(name),
@@ -83,8 +93,15 @@ impl Source {
 
     pub(super) fn name(&self) -> &Arc<str> {
         match self {
-            Self::Deployment(handle) => &handle.deployment.name,
+            Self::Deployment(handle) => handle.deployment.slots.as_ref().map_or(&handle.deployment.name, |it| &it.name),
             Self::Caller { of, .. } => &of.name,
+        }
+    }
+
+    pub(super) fn scope(&self) -> SlotScope {
+        match self {
+            Self::Deployment(handle) => handle.deployment.slots.as_ref().map_or(SlotScope::Fleet, |limit| limit.scope),
+            Self::Caller { .. } => SlotScope::Fleet,
         }
     }
 
@@ -107,7 +124,7 @@ impl Source {
     pub(super) fn limit(&self) -> Limit {
         match self {
             Self::Deployment(handle) => {
-                limit_of(handle.deployment.max_parallel_requests, handle.deployment.policy.mode)
+                limit_of(handle.deployment.slots.as_ref().map(|limit| limit.slots), handle.deployment.policy.mode)
             }
             Self::Caller { of, is_enforced, .. } => Limit { slots: of.limit, is_enforced: *is_enforced },
         }
@@ -130,26 +147,36 @@ fn limit_of(slots: Option<u32>, mode: Mode) -> Limit {
 }
 
 impl Core {
-    /// Installs the limits of all deployments, each given as its limit's name, its number of slots and its mode.
+    /// Installs the limits of all deployments, each given as its slots and its mode.
     pub(in crate::limiter) fn configure_slots<'a>(
         &mut self,
-        limits: impl Iterator<Item = (&'a str, Option<u32>, Mode)> + Clone,
+        limits: impl Iterator<Item = (Option<&'a SlotLimit>, Mode)> + Clone,
         now: Timestamp,
     ) {
+        for scope in [SlotScope::Fleet, SlotScope::Pod] {
+            // Limits that this call removes are still listed, so that the protocol stops enforcing them.
+            let known = self.slot_limits.iter().filter(|(_, record)| record.scope == scope);
+            let earlier = known.map(|((_, name), _)| (&**name, limit_of(None, Mode::Strict)));
+            let current = limits.clone().filter_map(|(slots, mode)| {
+                let limit = slots.filter(|limit| limit.scope == scope)?;
+                Some((&*limit.name, limit_of(Some(limit.slots), mode)))
+            });
+
+            let key = |name| Key { limit: LimitId::of(name).bits(), caller: 0 };
+            let all: BTreeMap<Key, Limit> = earlier.chain(current).map(|(name, limit)| (key(name), limit)).collect();
+            if !all.is_empty() {
+                self.ledger.use_slots_of(scope, now).configure(&all, now);
+            }
+        }
+
         for record in self.slot_limits.values_mut() {
             record.configured = None;
         }
-        for (name, slots, _) in limits.clone().filter(|(_, slots, _)| slots.is_some()) {
-            self.slot_limits.entry((false, name.into())).or_default().configured = slots;
+        for limit in limits.filter_map(|(slots, _)| slots) {
+            let record = self.slot_limits.entry((false, Arc::clone(&limit.name))).or_default();
+            record.configured = Some(limit.slots);
+            record.scope = limit.scope;
         }
-
-        // Limits that this call removes are still listed, so that the protocol stops enforcing them.
-        if !self.slot_limits.is_empty() {
-            let key = |name| Key { limit: LimitId::of(name).bits(), caller: 0 };
-            let limits = limits.map(|(name, slots, mode)| (key(name), limit_of(slots, mode))).collect();
-            self.ledger.use_slots(now).configure(&limits, now);
-        }
-
         self.slot_limits.retain(|_, record| record.configured.is_some() || !record.limits.is_empty());
     }
 

@@ -1,9 +1,9 @@
-//! From which window on a replica can know all usage, which a recount needs (docs/internals/algorithm.md section 22).
+//! From which window on a replica can know all usage, which its history then has (docs/internals/algorithm.md section 22).
 
 use super::Roster;
 use super::settings::FirstWindow;
 use crate::message::ReplicaId;
-use crate::message::recount::Coverage;
+use crate::message::history::Coverage;
 use crate::quota::{EPSILON, Timestamp};
 
 impl Roster {

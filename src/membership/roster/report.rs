@@ -285,15 +285,15 @@ impl Blocked {
         let Some(dead_in) = dead_in else {
             let advice = match lost_pods {
                 LostPods::Keep if has_sites => {
-                    "If you set preset: whole_limit or gossip.lost_pods: failover, a lost site's share is used \
+                    "If you set gossip.lost_pods: failover, a lost site's share is used \
                      automatically, but sites that are only cut off can then each use the whole rate limit"
                 }
                 LostPods::Failover if has_sites => {
                     "If most pods of this site reach each other, they take over its share"
                 }
                 LostPods::Keep => {
-                    "If you set preset: whole_limit, the other pods take over its rate limits and slots (with \
-                     gossip.lost_pods: reclaim, also its budgets), but a pod that is only cut off can then exceed them"
+                    "If you set gossip.lost_pods: failover, the other pods take over its rate limits and slots (with \
+                     reclaim, also its budgets), but a pod that is only cut off can then exceed them"
                 }
                 LostPods::Reclaim | LostPods::Failover => {
                     "If most pods reach each other and none receives its gossip, they reclaim its share"

@@ -35,12 +35,19 @@ pub enum LostPods {
     /// The share stays unused. A partition cannot exceed a limit.
     #[default]
     Keep,
-    /// A majority of the pods uses the share after a few seconds, and declares the pod dead after `absent_for`. If the
+    /// A majority of the pods takes over the share after a few seconds, and declares the pod dead after `absent_for`. If the
     /// pod is only cut off, the limit is exceeded by what it spends of its own share.
     Reclaim,
     /// Like `Reclaim`, but the pod is never declared dead for its silence. With several DNS names, a majority of one
     /// site is enough. If sites are only cut off from each other, each of them can use the whole of a rate limit.
     Failover,
+}
+
+impl LostPods {
+    /// Returns the value of a pod that does not set one. A fleet that waits for its first window must never spend it twice.
+    pub(crate) fn default_for(is_whole_limit: bool, first_window: FirstWindow) -> Self {
+        if is_whole_limit && first_window != FirstWindow::Wait { Self::Failover } else { Self::Keep }
+    }
 }
 
 /// Whether replicas take a share of the window that is already in progress when the whole fleet starts.

@@ -60,7 +60,7 @@ impl Roster {
     fn query(&self) -> Option<(Target, SilenceMessage)> {
         // With `keep` nobody is skipped, and with `closed` the join never gives up, so a reply could change nothing.
         let waits_for_all = !self.has_joined() && self.settings.on_silence == OnSilence::Closed;
-        if self.silence.lost_pods == LostPods::Keep && waits_for_all {
+        if self.lost_pods() == LostPods::Keep && waits_for_all {
             return None;
         }
 

@@ -121,11 +121,11 @@ impl Roster {
         listed.filter(|address| !self.has_known(*address)).take(unlisted.count()).collect()
     }
 
-    /// Returns whether the seeds name sites. With `whole_limit`, three or more names with one address each name hosts,
+    /// Returns whether the seeds name sites. Where pods take over, three or more names with one address each name hosts,
     /// each of which would otherwise be its own majority.
     pub(super) fn has_sites(&self) -> bool {
         let is_host = |site: &Site| site.answer.listed.len() == 1 || site.addresses.len() <= 1;
-        let names_hosts = self.is_whole_limit() && self.sites.all.len() >= 3 && self.sites.all.iter().all(is_host);
+        let names_hosts = self.allows_takeover() && self.sites.all.len() >= 3 && self.sites.all.iter().all(is_host);
         !self.sites.all.is_empty() && !names_hosts
     }
 

@@ -11,11 +11,6 @@ use crate::message::ReplicaId;
 use crate::message::silence::Subject;
 use crate::quota::Timestamp;
 
-/// Returns whether these settings allow takeovers. `lost_pods: keep` and `first_window: wait` each rule them out.
-pub(crate) fn allows_takeover(is_whole_limit: bool, lost_pods: LostPods, first_window: FirstWindow) -> bool {
-    is_whole_limit && lost_pods != LostPods::Keep && first_window != FirstWindow::Wait
-}
-
 impl Roster {
     pub(crate) const fn set_whole_limit(&mut self, is_whole_limit: bool) {
         self.silence.is_whole_limit = is_whole_limit;
@@ -27,15 +22,25 @@ impl Roster {
         self.silence.waits_alone = first_window == FirstWindow::Wait;
     }
 
-    /// Returns whether the preset is `whole_limit`.
-    pub(crate) const fn is_whole_limit(&self) -> bool {
-        self.silence.is_whole_limit
+    /// Adopts the settings of the standalone roster that this one replaces, which its own `settings` do not carry.
+    pub(crate) const fn inherit_settings(&mut self, standalone: &Self) {
+        self.silence.lost_pods = standalone.silence.lost_pods;
+        self.silence.is_whole_limit = standalone.silence.is_whole_limit;
+    }
+
+    /// Returns `first_window` as it is configured, also for a replica that is never attached.
+    pub(crate) const fn chosen_first_window(&self) -> FirstWindow {
+        if self.silence.waits_alone { FirstWindow::Wait } else { self.settings.first_window }
+    }
+
+    /// Returns whether this replica stores the fleet's usage, which a takeover after a restart needs.
+    pub(crate) fn stores_usage(&self) -> bool {
+        self.silence.is_whole_limit || self.allows_takeover()
     }
 
     /// Returns whether this replica's settings allow takeovers.
     pub(crate) fn allows_takeover(&self) -> bool {
-        let first_window = if self.silence.waits_alone { FirstWindow::Wait } else { self.settings.first_window };
-        allows_takeover(self.is_whole_limit(), self.lost_pods(), first_window)
+        self.lost_pods() != LostPods::Keep
     }
 
     /// Returns whether this replica may take over quota now.
@@ -103,7 +108,7 @@ impl Roster {
 
     /// Returns whether one of two pods may skip the other. Like two sites, they can then each use the whole limit.
     pub(super) fn allows_pair_takeover(&self) -> bool {
-        self.allows_takeover() && self.lost_pods() == LostPods::Failover
+        self.lost_pods() == LostPods::Failover
     }
 
     /// Handles a peer's notice that it has skipped this replica. If this replica skipped the peer at the same time,

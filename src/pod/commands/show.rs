@@ -83,11 +83,8 @@ fn write_status(status: &PodStatus, lines: &mut String) -> Result {
     if status.addr.is_some() {
         writeln!(lines, "shares its limits with {}", format_peers(status))?;
     }
-    let PodStatus { lost_pods, first_window, on_silence, .. } = status;
     if !status.preset.is_empty() {
         writeln!(lines, "runs with {}", crate::pod::preset::describe(&status.preset, &status.preset_exceptions))?;
-    } else if status.addr.is_some() && !lost_pods.is_empty() {
-        writeln!(lines, "runs with lost_pods: {lost_pods}, first_window: {first_window}, on_silence: {on_silence}")?;
     }
     for site in &status.sites {
         writeln!(lines, "site {}: {}", site.name, site.summary)?;

@@ -177,7 +177,7 @@ impl Terms {
 
     /// Gives the settings that are not written the values of a preset.
     #[must_use]
-    pub fn with_preset(self, preset: Option<Preset>) -> Self {
+    pub fn with_preset(self, preset: Preset) -> Self {
         Self { reserve: self.reserve.or(Some(Reserve::default_for(preset))), ..self }
     }
 

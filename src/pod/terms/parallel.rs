@@ -40,7 +40,7 @@ pub enum ParallelLimit {
     Fleet(u32, Option<ParallelSetting>),
     /// LiteLLM's setting is 0, which means no limit in LiteLLM.
     Zero(ParallelSetting),
-    /// LiteLLM's setting was not made fleet-wide, so quotum does not enforce it. Report it with [`PARALLEL_ADVICE`].
+    /// LiteLLM's setting was not made fleet-wide, so each process counts it for itself. Report it with [`PARALLEL_ADVICE`].
     PerProcess(ParallelSetting),
 }
 

@@ -113,6 +113,11 @@ impl Semaphores {
         Self { peers: Peers { me, has_share: true, ..Peers::default() }, is_ready: true, ..Self::default() }
     }
 
+    /// Creates a replica that never gets peers. Its requests have other ids than those of [`Semaphores::new`].
+    pub(crate) fn of_one_pod(me: Id) -> Self {
+        Self { next_request: 1 << 63, ..Self::new(me) }
+    }
+
     /// Sets the limits of the deployments. Requests that wait get the new limit, and start if it is not enforced.
     pub(crate) fn configure(&mut self, limits: &BTreeMap<Key, Limit>, now: Timestamp) {
         self.advance(now);

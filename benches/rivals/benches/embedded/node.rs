@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quotum::cluster::{Cluster, Datagrams, Net};
-use quotum::{Callers, Claim, Handle, Limiter, Preset, Quota};
+use quotum::{Callers, Claim, Handle, Limiter, Quota};
 use rateguard::Guard;
 
 use crate::network::{SimulatedNet, SimulatedSocket, Virtual, address};
@@ -62,7 +62,7 @@ impl Node {
         }
 
         let quota = Quota::requests(workload.limit.into()).per(Duration::from_secs(1));
-        let builder = Limiter::builder().preset(Preset::WholeLimit).clock(clock).seed(number as u64 + 1);
+        let builder = Limiter::builder().clock(clock).seed(number as u64 + 1);
         let limiter = builder.deployment("model", [quota]).build().expect("the configuration is valid");
         let limit = match workload.keys {
             1 => Limit::Deployment(limiter.handle("model").expect("it was configured")),

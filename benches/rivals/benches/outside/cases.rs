@@ -25,7 +25,7 @@ pub(crate) struct Case {
 
 pub(crate) type CaseFuture<'a> = Pin<Box<dyn Future<Output = Result<(), Failure>> + 'a>>;
 
-/// The expected result of a case. Each excess is the one that docs/failures.md allows with `preset: whole_limit`.
+/// The expected result of a case. Each excess is the one that docs/failures.md allows by default.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Expects {
     /// No window exceeds the limit, no request fails, and every window uses 98% of the limit.
@@ -50,14 +50,14 @@ pub(crate) const LISTED: Kind = Kind {
     pods: 3,
     slots: 3,
     seeds: Seeds::List,
-    has_preset: true,
+    takes_over: true,
     first_window_waits: false,
     loss: 0,
     parallel: None,
 };
 
-/// The fleet of the cases in which the preset would allow too much for a useful check, or does not apply.
-const WITHOUT_PRESET: Kind = Kind { has_preset: false, ..LISTED };
+/// The fleet of the cases in which a takeover would allow too much for a useful check, or does not apply.
+const KEEPING: Kind = Kind { takes_over: false, ..LISTED };
 
 pub(crate) const CASES: [Case; 13] = [
     Case {
@@ -86,7 +86,7 @@ pub(crate) const CASES: [Case; 13] = [
     },
     Case {
         name: "one-way",
-        kind: WITHOUT_PRESET,
+        kind: KEEPING,
         expects: Expects::WithinLimit,
         quick: true,
         run: |fleet| Box::pin(one_way(fleet)),
@@ -142,7 +142,7 @@ pub(crate) const CASES: [Case; 13] = [
     },
     Case {
         name: "restarted",
-        kind: Kind { first_window_waits: true, ..WITHOUT_PRESET },
+        kind: Kind { first_window_waits: true, ..KEEPING },
         expects: Expects::WithinLimit,
         quick: true,
         run: |fleet| Box::pin(restarted(fleet, true)),
@@ -150,7 +150,7 @@ pub(crate) const CASES: [Case; 13] = [
     },
     Case {
         name: "redeployed",
-        kind: Kind { first_window_waits: true, ..WITHOUT_PRESET },
+        kind: Kind { first_window_waits: true, ..KEEPING },
         expects: Expects::WithinLimit,
         quick: false,
         run: |fleet| Box::pin(restarted(fleet, false)),
@@ -158,7 +158,7 @@ pub(crate) const CASES: [Case; 13] = [
     },
     Case {
         name: "told-twice",
-        kind: Kind { pods: 2, slots: 2, ..WITHOUT_PRESET },
+        kind: Kind { pods: 2, slots: 2, ..KEEPING },
         expects: Expects::WithinLimit,
         quick: true,
         run: |fleet| Box::pin(told_twice(fleet)),

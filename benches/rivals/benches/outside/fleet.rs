@@ -65,8 +65,8 @@ pub(crate) struct Kind {
     pub(crate) slots: usize,
     /// How the pods discover one another.
     pub(crate) seeds: Seeds,
-    /// Whether the pods have `preset: whole_limit`.
-    pub(crate) has_preset: bool,
+    /// If false, the pods have `lost_pods: keep`.
+    pub(crate) takes_over: bool,
     /// Whether `gossip.first_window` is `wait`, so that a fleet that restarts all at once cannot spend the current
     /// window again.
     pub(crate) first_window_waits: bool,
@@ -220,9 +220,10 @@ impl Fleet {
         };
         let key = self.site.folder.path().join("key");
         let first = if self.kind.first_window_waits { "wait" } else { "admit" };
+        let lost_pods = if self.kind.takes_over { "" } else { ", lost_pods: keep" };
         let gossip = format!(
             "gossip: {{ cluster: {}, listen: '{}', advertise: '{}', seeds: [{seeds}], key_file: {}, \
-             first_window: {first} }}\n",
+             first_window: {first}{lost_pods} }}\n",
             self.name,
             own.listen,
             own.advertise,
@@ -232,9 +233,8 @@ impl Fleet {
             Some(Parallel { limit, wait }) => format!("max_parallel_requests: {limit}\n    wait: {}s", wait.as_secs()),
             None => format!("limits: [{{ unit: tokens, amount: {LIMIT}, window: {}ms }}]", self.window_ms()),
         };
-        let preset = if self.kind.has_preset { "preset: whole_limit\n" } else { "" };
         Ok(format!(
-            "{preset}node: {{ name: {}-{slot} }}\n{}proxy: {{ listen: '{ip}:0', open: true, linger: 1s }}\n\
+            "node: {{ name: {}-{slot} }}\n{}proxy: {{ listen: '{ip}:0', open: true, linger: 1s }}\n\
              admin: {{ listen: '{ip}:0' }}\ndeployments:\n  - id: m\n    model: m\n    upstream: http://{}/v1\n    \
              reserve: bound\n    edge: {EDGE_MS}ms\n    {limit}\n",
             self.name,

@@ -7,7 +7,7 @@
 //! offers twice the limit while pods are partitioned, paused, killed or replaced. The stub counts each request by its
 //! arrival time, and its count must show that:
 //!
-//! - No window exceeds the limit, beyond what docs/failures.md allows. Most cases run `preset: whole_limit`.
+//! - No window exceeds the limit, beyond what docs/failures.md allows. Most cases run with the default settings.
 //! - In graceful cases, no request fails and every window under load uses 98% of the limit.
 //!
 //! The cases named `slots-*` run alongside the others and check `max_parallel_requests` instead (see `slots.rs`).

@@ -51,8 +51,6 @@ def check(path: Path) -> Findings:
         raise ValueError(_without_secrets(str(error), references)) from None
 
     findings = Findings(warnings=_preset.warnings(config, preset))
-    if preset is None and not findings.warnings:
-        findings.warnings.append(Pod.PRESET_SUGGESTION)
     _check_deployments(config, findings)
 
     findings.problems = [_without_secrets(problem, references) for problem in findings.problems]

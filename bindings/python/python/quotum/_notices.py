@@ -79,7 +79,7 @@ def hint(why: str, advice: str) -> None:
     _warn(f"{why[0].upper()}{why[1:]}. {advice[0].upper()}{advice[1:]}.")
 
 
-def ignored_preset(config: Mapping[str, Any], running: str | None) -> None:
+def ignored_preset(config: Mapping[str, Any], running: str) -> None:
     for warning in _preset.warnings(config, running):
         _warn(warning)
 

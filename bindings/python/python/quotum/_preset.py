@@ -22,11 +22,11 @@ def of_file(config: Mapping[str, Any]) -> str | None:
     return presets[0] if presets and not os.environ.get("QUOTUM_PRESET") else None
 
 
-def warnings(config: Mapping[str, Any], running: str | None) -> list[str]:
+def warnings(config: Mapping[str, Any], running: str) -> list[str]:
     """Returns a warning for each `preset` in the file that differs from the one in effect."""
-    actual = f"runs with the preset {running}" if running else "runs without a preset"
     return [
-        f"`{field}: {preset}` in LiteLLM's config has no effect on quotum's callback, which {actual}. {_advice(field, preset)}"
+        f"`{field}: {preset}` in LiteLLM's config has no effect on quotum's callback, which runs with {running}. "
+        + _advice(field, preset)
         for field, preset in _written(config).items()
         if preset != running
     ]

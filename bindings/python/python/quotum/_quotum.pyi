@@ -41,8 +41,9 @@ class Quota:
 
     `kind` is "fixed" (aligned windows), "sliding" (in every interval as long as the window; `parts`
     1 to 12, default 4), "bucket" (refilled continuously, at most `burst` at once) or "day" (calendar days in
-    `time_zone`, such as "Europe/Berlin"; UTC by default). `window` is in seconds; a day needs none. A window of 20
-    minutes or more is released gradually, unless `at_once` is set. Raises ValueError for what cannot be kept.
+    `time_zone`, such as "Europe/Berlin"; UTC by default). `window` is in seconds; a day needs none. With
+    `at_once=False`, or by default with `lost_pods="keep"`, a window of 20 minutes or more is released gradually.
+    Raises ValueError for what cannot be kept.
     `burst` defaults to `amount`, or to less in a small limit that then serves more. A bucket of dollars requires it.
 
     Per-caller limits can also have the calendar kinds "week" (from Monday), "month" and "year", and the unit "usd".
@@ -59,7 +60,7 @@ class Quota:
         parts: int | None = None,
         burst: float | None = None,
         time_zone: str | None = None,
-        at_once: bool = False,
+        at_once: bool | None = None,
     ) -> None: ...
     @property
     def unit(self) -> _Unit: ...
@@ -201,10 +202,10 @@ class Limiter:
 
     `deployments` maps ids to limits: `{"tpm": 100_000, "rpm": 600}` per minute, `tpd` and `rpd` per UTC day,
     or one or several `Quota`. `mode` is "strict", "observe" (counts, never refuses) or `{"elastic": 0.05}`. `wait` is how
-    long `acquire` waits for rights from peers, `edge` how close to a border between two windows a reservation must fit
+    long `acquire` waits for quota, `edge` how close to a border between two windows a reservation must fit
     into both, in seconds. Raises ValueError for limits that cannot be kept.
 
-    `preset` (QUOTUM_PRESET) selects the defaults of `wait`, of `wrap`'s `reserve` and of `join()`.
+    `preset` (QUOTUM_PRESET) selects the defaults of `wrap`'s `reserve` and of `join()`.
 
     `{"max_parallel_requests": 8}` limits requests in flight, alone or with quotas. `slot` and `wrap` enforce it.
 
@@ -221,7 +222,7 @@ class Limiter:
         deployments: Mapping[str, _Limits | Quota | Iterable[_Limits | Quota]],
         *,
         mode: Literal["strict", "observe"] | _Elastic | None = None,
-        wait: float = 0.02,
+        wait: float = 5.0,
         edge: float = 0.05,
         classes: Mapping[str, int | _Class] | None = None,
         preset: Literal["whole_limit", "never_exceed"] | None = None,
@@ -414,14 +415,13 @@ class Pod:
 
     MAX_AMOUNT: int
     MAX_PARALLEL_REQUESTS: int
-    PRESET_SUGGESTION: str
     def __init__(self, repays_overruns: bool | None = None, preset: str | None = None) -> None: ...
     @property
     def is_alone(self) -> bool: ...
     @property
     def is_dry_run(self) -> bool: ...
     @property
-    def preset(self) -> str | None: ...
+    def preset(self) -> str: ...
     @staticmethod
     def check(deployments: str) -> None: ...
     @staticmethod

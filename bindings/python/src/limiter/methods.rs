@@ -28,7 +28,7 @@ use crate::slot::{self, no_slots};
 impl Limiter {
     #[new]
     #[pyo3(signature = (deployments, *, mode = None, wait = None, edge = 0.05, classes = None, preset = None))]
-    #[pyo3(text_signature = "(deployments, *, mode=None, wait=0.02, edge=0.05, classes=None, preset=None)")]
+    #[pyo3(text_signature = "(deployments, *, mode=None, wait=5.0, edge=0.05, classes=None, preset=None)")]
     fn new(
         deployments: &Bound<'_, PyDict>,
         mode: Option<&Bound<'_, PyAny>>,
@@ -37,14 +37,16 @@ impl Limiter {
         classes: Option<BTreeMap<String, Bound<'_, PyAny>>>,
         preset: Option<String>,
     ) -> PyResult<Self> {
+        let has_own_preset = preset.is_some() || quotum::pod::environment("QUOTUM_PRESET").is_some();
         let preset =
             JoinArguments { preset, ..JoinArguments::default() }.read_preset().map_err(PyValueError::new_err)?;
-        let defaults = preset.map(Preset::policy).unwrap_or_default();
         let mode = mode.map_or(Ok(Mode::Strict), mode_of)?;
         let own_wait = wait.map(|wait| seconds("wait", wait)).transpose()?;
-        let wait = own_wait.unwrap_or(defaults.wait);
+        let wait = own_wait.unwrap_or(preset.policy().wait);
         let edge = seconds("edge", edge)?;
         let (classes, guarantees) = crate::classes::read(classes.unwrap_or_default())?;
+
+        let takes_over = preset == Preset::WholeLimit;
 
         let mut limits = Limits::default();
         for (id, quotas) in deployments {
@@ -55,7 +57,7 @@ impl Limiter {
             let guarantees = guarantees.clone();
             limits.deployments.insert(
                 id,
-                Deployment { quotas, max_parallel_requests, mode, wait, edge, classes, guarantees, provider },
+                Deployment { quotas, max_parallel_requests, mode, wait, edge, classes, guarantees, provider, takes_over },
             );
         }
 
@@ -65,6 +67,7 @@ impl Limiter {
             wait: own_wait,
             queues: wait > super::QUEUES_ABOVE,
             preset,
+            has_own_preset,
             state: Mutex::new(State {
                 limits,
                 local: None,
@@ -249,7 +252,7 @@ impl Limiter {
         let patience = patience.map(|value| seconds("patience", value)).transpose()?;
 
         let passed = JoinArguments {
-            preset: self.preset.map(|preset| preset.name().to_owned()),
+            preset: Some(self.preset.name().to_owned()),
             seeds,
             listen,
             advertise,
@@ -264,12 +267,12 @@ impl Limiter {
             first_window,
             state_dir,
         };
-        let settings = Settings::read(&passed).map_err(PyValueError::new_err)?;
-        if settings.preset != self.preset {
+        if !self.has_own_preset && JoinArguments::default().read_preset().map_err(PyValueError::new_err)? != self.preset {
             return Err(PyValueError::new_err(
                 "QUOTUM_PRESET was set after this limiter was created. Set it earlier, or pass Limiter(..., preset=...)",
             ));
         }
+        let settings = Settings::read(&passed).map_err(PyValueError::new_err)?;
 
         let Some(joined) = self.start(py, settings)? else {
             return Ok(());

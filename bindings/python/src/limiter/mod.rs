@@ -35,9 +35,11 @@ pub(crate) struct Limiter {
     state: Mutex<State>,
     /// The `wait` that the program has set. Without one, wrapped clients wait for refunds in a burst.
     pub(crate) wait: Option<Duration>,
-    /// Whether the program's or the preset's `wait` lets requests queue for quota.
+    /// Whether its `wait` lets requests queue for quota.
     queues: bool,
-    preset: Option<Preset>,
+    preset: Preset,
+    /// Whether the argument or the variable named the preset when this limiter was created.
+    has_own_preset: bool,
 }
 
 #[derive(Debug)]
@@ -131,7 +133,7 @@ impl Limiter {
         let limiter = state.local()?;
         if reserves && !state.has_reserved {
             state.has_reserved = true;
-            self.warn_of_unused_settings(&state.limits);
+            self.warn_of_unused_settings();
 
             let limits = state.limits.clone();
             // A warning runs Python code, which may switch threads.
@@ -143,17 +145,17 @@ impl Limiter {
     }
 
     /// Warns of each setting that has no effect because the limiter has not joined.
-    fn warn_of_unused_settings(&self, limits: &Limits) {
+    fn warn_of_unused_settings(&self) {
         let warn = |setting: &str| {
             eprintln!("quotum: {setting} is not used by this limiter. Call join() before the first reservation.");
         };
         if environment("QUOTUM_STATE_DIR").is_some() {
             warn("QUOTUM_STATE_DIR");
         }
-        if limits.longest_wait() > QUEUES_ABOVE {
-            warn(if self.wait.is_some() { "`wait`" } else { "the preset's `wait`" });
+        if self.wait.is_some() && self.queues {
+            warn("`wait`");
         }
-        if self.preset == Some(Preset::NeverExceed) {
+        if self.preset == Preset::NeverExceed {
             eprintln!(
                 "quotum: despite the preset never_exceed, this limiter can spend its limits again after a restart. \
                  Call join() with seeds or state_dir before the first reservation."
@@ -237,7 +239,7 @@ impl Limiter {
         let starter = py.import("multiprocessing")?.call_method0("parent_process")?;
         let starter = starter.getattr_opt("pid")?.map(|pid| pid.extract()).transpose()?;
 
-        let state = lock(&self.state);
+        let mut state = lock(&self.state);
         state.check_process()?;
         // Settings have a successor if unused quota is passed on at exit, to other pods or through a state directory.
         // A limiter that has joined without one can join again, but only with settings that have one.
@@ -255,6 +257,10 @@ impl Limiter {
             // Joining replaces the limiter. With no peers to share with, that would only lose the usage counted so far.
             None if state.has_reserved && settings.is_alone() => return Ok(None),
             _ => {}
+        }
+
+        for deployment in state.limits.deployments.values_mut() {
+            deployment.takes_over = settings.takes_over();
         }
 
         let membership = Membership::new(settings, &state.limits, starter);

@@ -128,7 +128,7 @@ impl Book {
     }
 
     fn empty(limiter: Limiter, observer: Arc<dyn Metrics>) -> Result<Self, String> {
-        let default_reserve = Reserve::default_for(limiter.preset());
+        let default_reserve = Reserve::default_for(limiter.preset().unwrap_or_default());
         let served = Configured { limiter, deployments: BTreeMap::new(), by_worker: BTreeMap::new() };
 
         // Start reservation ids at a random value, so that ids issued by a worker that ran the limiter earlier match no
@@ -243,7 +243,7 @@ impl Book {
     pub(super) fn reserves_bound(&self, id: &str) -> bool {
         let served = self.configured.read().ignore_poison();
         let terms = served.deployments.get(id).and_then(|(declared, _)| declared.read_terms().ok());
-        terms.unwrap_or_default().with_preset(served.limiter.preset()).reserve() == Some(Reserve::Bound)
+        terms.unwrap_or_default().with_preset(served.limiter.preset().unwrap_or_default()).reserve() == Some(Reserve::Bound)
     }
 
     /// Returns the id and the value of each declared deployment that sets `reserve`.
@@ -291,7 +291,6 @@ impl Book {
         for handle in served.limiter.deployments().filter_map(|id| served.limiter.handle(id).ok()) {
             while charge_spendable(&handle) {}
         }
-        served.limiter.with_ledger(|ledger, now| ledger.handle_unknown_usage(now));
 
         let running = WindowLength::MINUTE.window_at(served.limiter.now());
         self.no_callers_before.store(running.end().unix_ms(), Ordering::Relaxed);

@@ -30,7 +30,7 @@ impl Limits {
 
     pub(super) fn add_to(&self, builder: Builder) -> Result<Builder, String> {
         self.deployments.iter().try_fold(builder, |builder, (id, deployment)| {
-            let Deployment { quotas, max_parallel_requests, mode, wait, edge, classes, guarantees, provider: _ } =
+            let Deployment { quotas, max_parallel_requests, mode, wait, edge, classes, guarantees, takes_over, provider: _ } =
                 deployment;
             let policy = Policy { mode: mode.parse()?, wait: *wait, edge: *edge, limit_id: None };
             if let Some(budget) = quotas.iter().find_map(Quota::budget) {
@@ -40,7 +40,8 @@ impl Limits {
                 ));
             }
 
-            let mut builder = builder.deployment_with(id, quotas.iter().filter_map(Quota::count), policy);
+            let quotas = quotas.iter().filter_map(|quota| quota.of_deployment(*takes_over));
+            let mut builder = builder.deployment_with(id, quotas, policy);
             if let Some(limit) = max_parallel_requests {
                 builder = builder.max_parallel_requests(id, *limit);
             }

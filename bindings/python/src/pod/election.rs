@@ -69,7 +69,7 @@ impl Shared {
     /// when this worker leaves.
     async fn run(self: Arc<Self>, worker: Worker) {
         // A temporary state directory passes the unspent quota to the next owner if no directory is configured.
-        let wants_scratch = (self.direct.is_some() || self.takes_over()) && self.settings.state_dir.is_none();
+        let wants_scratch = (self.direct.is_some() || self.settings.takes_over()) && self.settings.state_dir.is_none();
         let scratch = wants_scratch.then(|| Scratch::open(self.identity, &worker)).flatten();
         let state_dir = self.settings.state_dir.as_deref().or(scratch.as_ref().map(Scratch::path));
 
@@ -118,13 +118,6 @@ impl Shared {
         self.left.send_replace(Some(in_time));
     }
 
-    /// Returns whether the settings let the pod take over quota that has no holder.
-    /// Such a takeover (docs/internals/takeover.md) is not the same as a change of owner.
-    fn takes_over(&self) -> bool {
-        let settings = &self.settings;
-        settings.preset.is_some_and(|preset| preset.takes_over(settings.lost_pods, settings.config.first_window))
-    }
-
     /// Runs a future. Returns `None` if a stop is requested before it completes.
     async fn until_stopped<T>(&self, future: impl Future<Output = T>) -> Option<T> {
         let mut stop = self.stop.subscribe();
@@ -166,10 +159,7 @@ impl Shared {
         if let Some(state_dir) = state_dir {
             builder = builder.state_dir(state_dir);
         }
-        if let Some(preset) = self.settings.preset {
-            builder = builder.preset(preset);
-        }
-        let builder = builder.node(&self.settings.config.node);
+        let builder = builder.preset(self.settings.preset).node(&self.settings.config.node);
 
         match &self.direct {
             Some(limits) => Book::direct(builder, lock(limits).clone(), self.telemetry.clone()),
@@ -192,7 +182,7 @@ impl Shared {
 
         // When taking over from another worker without saved state, there is no record of how much quota that worker
         // spent. A takeover accepts that such usage is spent again.
-        let is_unknown = history.has_met_owner && state_dir.is_none() && !self.takes_over();
+        let is_unknown = history.has_met_owner && state_dir.is_none() && !self.settings.takes_over();
 
         // If the port is busy, `admin::serve` retries and reports it.
         let admin_port = match self.settings.admin {

@@ -475,6 +475,9 @@ pub(crate) struct Deployment {
     pub(crate) classes: BTreeMap<String, u32>,
     /// The guaranteed shares of classes, in percent.
     pub(crate) guarantees: BTreeMap<String, f64>,
+    /// Whether the pod takes over. Long windows are then released at once by default.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) takes_over: bool,
     /// Left out if it is not set, because this type's JSON is part of a pod's identity, which must not change.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) provider: Option<String>,

@@ -94,7 +94,7 @@ impl Book {
             let Some((model, terms)) = request.undeclared.get(candidate.id) else {
                 return (Arc::clone(&candidate.deployment.meter), self.reserves_bound(candidate.id));
             };
-            let terms = Terms::read(terms).unwrap_or_default().with_preset(self.limiter().preset());
+            let terms = Terms::read(terms).unwrap_or_default().with_preset(self.limiter().preset().unwrap_or_default());
             // Workers run only the tokenizers of declared deployments.
             let metering = terms.metering(Tokenizer::Bytes);
             let meter = Meter::new(metering, Mode::Strict, Vec::new()).counting(terms.counting([model.as_str()]).0);
@@ -215,7 +215,7 @@ impl Payer {
     }
 
     pub(super) fn target(self) -> Result<Target, String> {
-        let quotas = self.quotas()?.into_iter().map(|quota| Quota(Limit::Count(quota))).collect();
+        let quotas = self.quotas()?.into_iter().map(|quota| Quota::from(Limit::Count(quota))).collect();
         Ok(Target::Caller(
             Template { each: self.each, quotas, max_parallel_requests: None, at_most: None },
             self.values,

@@ -53,11 +53,9 @@ impl Pod {
     const MAX_AMOUNT: u64 = quotum::Quota::MAX_AMOUNT;
     #[classattr]
     const MAX_PARALLEL_REQUESTS: u32 = quotum::MAX_PARALLEL_REQUESTS;
-    #[classattr]
-    const PRESET_SUGGESTION: &'static str = quotum::pod::preset::SUGGESTION;
 
     /// Reads settings from the environment. Starts no background work. `repays_overruns` applies to the whole pod while
-    /// this worker runs its limiter. Its default is the preset's, or else true. `preset` overrides `QUOTUM_PRESET`.
+    /// this worker runs its limiter. Its default is the preset's. `preset` overrides `QUOTUM_PRESET`.
     #[new]
     #[pyo3(signature = (repays_overruns = None, preset = None))]
     fn new(repays_overruns: Option<bool>, preset: Option<String>) -> PyResult<Self> {
@@ -66,7 +64,7 @@ impl Pod {
         settings.overruns = Some(match repays_overruns {
             Some(true) => Overruns::Repay,
             Some(false) => Overruns::Prevent,
-            None => settings.preset.map_or(Overruns::Repay, Overruns::from),
+            None => settings.preset.into(),
         });
 
         let identity = LimitId::of(&settings.fleet_identity()).bits();
@@ -87,10 +85,10 @@ impl Pod {
         self.shared.settings.is_alone()
     }
 
-    /// The name of the preset, if one is set.
+    /// The name of the preset.
     #[getter]
-    fn preset(&self) -> Option<&'static str> {
-        self.shared.settings.preset.map(quotum::Preset::name)
+    fn preset(&self) -> &'static str {
+        self.shared.settings.preset.name()
     }
 
     /// Chooses a deployment's limit on requests in flight from a JSON list of three values: those of

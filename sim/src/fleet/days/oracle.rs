@@ -1,7 +1,7 @@
 //! What a day may admit at most, and when its rest must be usable.
 
 use quotum::Permit;
-use quotum::ledger::{FirstWindow, Note, RosterNote};
+use quotum::ledger::{FirstWindow, LostPods, Note, RosterNote};
 
 use super::{Charge, Day, Pod};
 use crate::Micros;
@@ -13,8 +13,8 @@ use crate::fleet::replica::Flight;
 use crate::fleet::world::World;
 use crate::workload::{End, Request};
 
-/// The ticks within which a connected fleet must have recounted: 3 s at the default interval.
-const RECOUNT_TICKS: u64 = 30;
+/// The ticks within which a connected fleet must have taken over: 3 s at the default interval.
+const TAKEOVER_TICKS: u64 = 30;
 
 /// The ticks within which a new pod must have read its peers' history.
 const HISTORY_TICKS: u64 = 10;
@@ -73,12 +73,12 @@ impl World {
         self.versions[self.version_of(self.replicas[replica].slot)].first().map_or(0, |quota| quota.amount())
     }
 
-    pub(in crate::fleet) fn ignores_recounts(&self, replica: usize) -> bool {
-        self.plan.days.as_ref().is_some_and(|days| days.without_recounts.contains(&self.replicas[replica].born))
+    pub(in crate::fleet) fn ignores_history(&self, replica: usize) -> bool {
+        self.plan.days.as_ref().is_some_and(|days| days.without_history.contains(&self.replicas[replica].born))
     }
 
     fn keeps_shares(&self) -> bool {
-        self.plan.losses.reclaiming == 0
+        self.plan.losses.lost_pods == LostPods::Keep
     }
 
     fn is_connected_for(&self, ticks: u64) -> bool {
@@ -124,11 +124,11 @@ impl World {
         if !self.replicas[replica].left_gracefully {
             self.days.crashed = Some(self.at);
         } else if self.days.pods[replica].is_written_off {
-            // The others may have recounted without this pod, and its transfers then count twice until the next recount.
+            // The others may have taken over from this pod, and its transfers then count twice until they are taken back.
             for (day, unspent) in self.days.pods[replica].held.drain(..) {
                 self.days.days.entry(day).or_default().handed_late += unspent;
             }
-        } else if self.is_connected_for(RECOUNT_TICKS) {
+        } else if self.is_connected_for(TAKEOVER_TICKS) {
             self.days.pods[replica].unheard.clear();
         }
 
@@ -141,7 +141,7 @@ impl World {
     fn forget_unknown_usage(&mut self, ending: usize) {
         let others: Vec<usize> = self.live_pods().filter(|other| *other != ending).collect();
         let members = others.iter().map(|other| &self.days.pods[*other]).filter(|pod| pod.joined.is_some());
-        // With `keep`, an isolated pod does not recount the day.
+        // With `keep`, an isolated pod does not take over the day.
         if members.clone().any(|pod| !pod.is_isolated || self.keeps_shares()) {
             return;
         }
@@ -166,12 +166,13 @@ impl World {
                     && self.plan.settings.first_window == FirstWindow::Admit;
                 let since = if is_first { 0 } else { self.at + LEAD + self.ticks(1) };
                 self.days.pods[replica].joined = Some(self.at);
-                self.days.pods[replica].since = (!self.ignores_recounts(replica)).then_some(since);
+                self.days.pods[replica].since = (!self.ignores_history(replica)).then_some(since);
             }
             Note::Roster(RosterNote::GaveUp { .. }) => self.days.gave_up |= is_cut,
             Note::Roster(RosterNote::Gone { replica: dead, .. }) if is_cut => {
                 let dead = self.by_id[dead];
-                self.days.pods[dead].is_written_off |= !self.plan.losses.failover && self.replicas[dead].serves();
+                self.days.pods[dead].is_written_off |=
+                    self.plan.losses.lost_pods != LostPods::Failover && self.replicas[dead].serves();
 
                 // Fewer pods divide the next step, so the minority's shares are larger.
                 let members = self.live_pods().filter(|replica| self.replicas[*replica].serves()).count();
@@ -193,7 +194,7 @@ impl World {
             self.days.unsettled = self.at;
         }
 
-        if self.is_connected_for(RECOUNT_TICKS) {
+        if self.is_connected_for(TAKEOVER_TICKS) {
             self.share_coverage();
             // A pod that has been declared dead needs a restart.
             if let Some(replica) = running.into_iter().find(|replica| self.days.pods[*replica].is_written_off) {
@@ -267,7 +268,7 @@ impl World {
             self.days.disturbed = Some(self.at);
         }
 
-        if self.is_connected_for(RECOUNT_TICKS) {
+        if self.is_connected_for(TAKEOVER_TICKS) {
             let sent = self.at.saturating_sub(self.ticks(1) + DELAY);
             for replica in running {
                 let pod = &mut self.days.pods[replica];
@@ -303,16 +304,16 @@ impl World {
     pub(super) fn promised_amount(&self) -> Option<u64> {
         let amount = self.amount_at(self.live_pods().next()?);
         let changes = [self.last_reconfigured, self.days.disturbed, Some(self.days.unsettled), Some(self.last_change)];
-        let settled = changes.into_iter().flatten().max()? + self.ticks(RECOUNT_TICKS);
+        let settled = changes.into_iter().flatten().max()? + self.ticks(TAKEOVER_TICKS);
 
         let start = self.start_of_today();
-        let is_recounted = !self.keeps_shares()
+        let is_taken_over = !self.keeps_shares()
             && self.live_pods().all(|replica| self.days.pods[replica].since.is_some_and(|since| since <= start));
-        let is_due = if is_recounted { settled <= self.at } else { settled + LEAD <= start };
+        let is_due = if is_taken_over { settled <= self.at } else { settled + LEAD <= start };
 
         let agree =
             self.live_pods().all(|replica| self.replicas[replica].serves() && self.amount_at(replica) == amount);
-        (is_due && agree && amount > 0 && start + self.ticks(RECOUNT_TICKS) <= self.at).then_some(amount)
+        (is_due && agree && amount > 0 && start + self.ticks(TAKEOVER_TICKS) <= self.at).then_some(amount)
     }
 
     /// Returns what must be usable now, if that is at least 2% of the amount.
@@ -322,7 +323,7 @@ impl World {
         let day = self.days.days.get(&number)?;
 
         let used = day.reserved - day.refunded + self.lost_charges(number).map(|charge| charge.refunded).sum::<u64>();
-        let released = self.released(amount, self.steps_at(number, self.at - self.ticks(RECOUNT_TICKS)));
+        let released = self.released(amount, self.steps_at(number, self.at - self.ticks(TAKEOVER_TICKS)));
         released.checked_sub(used).filter(|rest| *rest >= amount / 50)
     }
 

@@ -6,7 +6,7 @@
 //! event, each replica's outgoing messages, wake-ups and deadlines have been collected.
 
 mod boundary;
-mod recount_bugs;
+mod history_bugs;
 mod slot_bugs;
 mod steps;
 mod takeover_bugs;
@@ -72,7 +72,7 @@ fn describe(message: &Message) -> String {
         Message::LongWindows(bytes) => format!("usage {}", hex(bytes)),
         Message::Slots(bytes) => format!("slots {}", hex(bytes)),
         Message::Silence(silence) => format!("silence {silence:?}"),
-        Message::Recount(recount) => format!("recount {recount:?}"),
+        Message::History(history) => format!("history {history:?}"),
         Message::Savings(savings) => format!("{savings:?}"),
         Message::Debt(debt) => format!("debt {debt:?}"),
         Message::Pause(limit, until) => format!("{limit:?} pauses until {until:?}"),

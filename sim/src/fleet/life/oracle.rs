@@ -1,5 +1,7 @@
 //! The recovery times of docs/failures.md and docs/internals/simulation.md, and the checks that apply outside them.
 
+use quotum::ledger::LostPods;
+
 use super::{Call, Limit, Loss};
 use crate::Micros;
 use crate::catalogue::EPOCH_MS;
@@ -10,7 +12,7 @@ use crate::provider_bucket::{self, Bucket};
 /// A death changes the shares of windows that start this long after its confirmation.
 const LEAD: Micros = 6_000_000;
 
-const RECOUNT_TICKS: u64 = 30;
+const TAKEOVER_TICKS: u64 = 30;
 const LOGGED_ROWS: usize = 4_096;
 
 impl World {
@@ -28,7 +30,7 @@ impl World {
     }
 
     fn keeps_lost_shares(&self) -> bool {
-        self.plan.losses.reclaiming == 0
+        self.plan.losses.lost_pods == LostPods::Keep
     }
 
     /// Pods that start apart may lack parts of their first windows, as after a loss.
@@ -43,7 +45,7 @@ impl World {
 
     pub(super) fn expect_lost_site(&mut self, pods_before: usize, forgotten_after: Micros) {
         let has_majority = 2 * self.serving_pods().len() > pods_before;
-        self.expect_loss(has_majority || self.plan.losses.failover, forgotten_after);
+        self.expect_loss(has_majority || self.plan.losses.lost_pods == LostPods::Failover, forgotten_after);
     }
 
     pub(super) fn expect_loss(&mut self, has_majority: bool, mut proven_after: Micros) {
@@ -51,10 +53,10 @@ impl World {
         let takeover = if self.plan.preset.is_some() { outage_time(interval) } else { takeover_time(interval) };
 
         let takes_over = has_majority && !self.keeps_lost_shares();
-        if takes_over && !self.plan.losses.failover {
+        if takes_over && self.plan.losses.lost_pods != LostPods::Failover {
             proven_after = proven_after.min(takeover + self.plan.settings.absent_for.as_micros() as Micros);
         }
-        let confirmed = self.at + proven_after + LEAD + RECOUNT_TICKS * interval;
+        let confirmed = self.at + proven_after + LEAD + TAKEOVER_TICKS * interval;
 
         // A new pod that has joined through the lost ones takes no share until it gives up on them.
         let patience = if self.has_new_pod(self.at) { self.patience() } else { 0 };
@@ -79,7 +81,7 @@ impl World {
             }
             Limit::CallerRate | Limit::TeamRate => self.next_window(loss.taken_over, window),
             Limit::Day if self.keeps_lost_shares() => self.next_window(loss.confirmed, window),
-            Limit::CallerSlots if self.plan.losses.failover && call.beside == 0 => {
+            Limit::CallerSlots if self.plan.losses.lost_pods == LostPods::Failover && call.beside == 0 => {
                 loss.noticed + self.gossip_interval()
             }
             Limit::Day | Limit::CallerSlots => loss.confirmed,

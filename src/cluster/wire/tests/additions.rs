@@ -160,7 +160,7 @@ fn golden_tags_of_the_protocols() {
         (Message::LongWindows(vec![5, 1]), "27020501"),
         (Message::Slots(vec![7]), "2a0107"),
         (Message::Silence(SilenceMessage::Waiting(Timestamp::from_unix_ms(9))), "2b020209"),
-        (Message::Recount(RecountMessage::Receipt), "2c0105"),
+        (Message::History(HistoryMessage::Receipt), "2c0105"),
         (Message::Savings(savings), "2d06010203040905"),
         (Message::Debt(debt), "2e06010200040105"),
     ] {
@@ -171,7 +171,7 @@ fn golden_tags_of_the_protocols() {
 
 #[test]
 fn unknown_kind_of_a_known_addition_is_skipped() {
-    let unknown_recount = "2c0163";
+    let unknown_history = "2c0163";
     let digest = "20080000000000000007";
-    assert_eq!(decode(SENDER, &from_hex(&[unknown_recount, digest].concat())), Ok(vec![Message::Digest(7)]));
+    assert_eq!(decode(SENDER, &from_hex(&[unknown_history, digest].concat())), Ok(vec![Message::Digest(7)]));
 }

@@ -5,9 +5,9 @@
 
 use crate::membership::Fleet;
 use crate::message::Row;
-use crate::message::recount::WindowKey;
+use crate::message::history::WindowKey;
 use crate::protocols::deployments::Deployments;
-use crate::protocols::deployments::recount::is_long;
+use crate::protocols::deployments::history::is_long;
 use crate::protocols::deployments::takeover::pods::CountedPods;
 use crate::protocols::deployments::windows::account::Account;
 use crate::quota::{KeyNo, Quota, Timestamp, Window};
@@ -37,9 +37,25 @@ impl Deployments {
         }
 
         // The next window opens only shortly before the running one ends.
-        let amount = state.key.quota.amount();
         if state.open.keys().last() == Some(running) {
-            self.apply_amount(fleet, key, amount, now);
+            self.apply_amount(fleet, key, now);
+        }
+    }
+
+    /// Puts the configured amount in force in the running window.
+    fn apply_amount(&mut self, fleet: &mut Fleet, key: KeyNo, now: Timestamp) {
+        let state = &self.limits.keys[key];
+        if !state.enforced || state.version_at(now) == state.key {
+            return;
+        }
+
+        let window = state.window_at(now);
+        self.limits.apply_latest(key, window);
+        if let Some(checkpoint) = &mut self.checkpoint
+            && let Some(account) = self.limits.keys[key].open.get_mut(&window.number())
+            && !checkpoint.rewrite(account)
+        {
+            self.stop_persisting(fleet);
         }
     }
 
@@ -66,7 +82,7 @@ impl Deployments {
     /// After a cut, asks the peers that have not shown it for a row. An idle peer sends none by itself.
     pub(super) fn ask_for_amounts(&mut self, fleet: &mut Fleet, pods: &CountedPods, key: KeyNo, now: Timestamp) {
         let Some(account) = self.lowered_account(key, now) else { return };
-        if !self.recount.ticks.is_multiple_of(ASK_EVERY_TICKS) {
+        if !self.summaries.ticks.is_multiple_of(ASK_EVERY_TICKS) {
             return;
         }
 

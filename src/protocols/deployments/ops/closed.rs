@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use crate::membership::Fleet;
 use crate::membership::closed::{Closed, longest_closure};
-use crate::membership::roster::LostPods;
 use crate::protocols::deployments::Deployments;
 use crate::quota::{KeyNo, Timestamp};
 
@@ -42,10 +41,7 @@ impl Deployments {
         // The quota opens with the first window or release step that starts at or after `first`.
         let before = first.minus(Duration::from_millis(1));
         let until = state.slices.latest_step_period(state.window_at(before), before).end();
-        // A recount issues the window's rights if the history has all its usage, which holds from `coverage.since` on.
-        let is_recounted =
-            fleet.roster.lost_pods() != LostPods::Keep && window.start() >= self.recount.history.coverage.since;
-        if first <= window.start() || until <= now || is_recounted || self.can_take_over(fleet, key, now) {
+        if first <= window.start() || until <= now || self.can_take_over(fleet, key, now) {
             return None;
         }
 

@@ -1,4 +1,4 @@
-//! Corrections of a running window's rights, by a recount or a takeover.
+//! Corrections of a running window's rights, by a takeover.
 
 use crate::membership::Fleet;
 use crate::membership::share::share_by_rank;
@@ -32,8 +32,6 @@ impl Deployments {
         }
         self.sync_wallet(fleet, key, number, 0);
         self.limits.record_debts_of(key);
-        // The summary has a hash of the rights, so it must be computed again.
-        self.recount.summary = None;
     }
 
     /// Transfers to each peer its share of newly issued rights, so that they do not depend on one pod.

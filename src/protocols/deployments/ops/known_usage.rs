@@ -5,12 +5,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::membership::Fleet;
+use crate::membership::roster::FirstWindow;
 use crate::message::ReplicaId;
-use crate::message::recount::{RowKey, WindowKey};
+use crate::message::history::{RowKey, WindowKey};
 use crate::protocols::deployments::Deployments;
+use crate::protocols::deployments::history::totals::Total;
+use crate::protocols::deployments::history::{is_long, is_long_fixed};
 use crate::protocols::deployments::limits::KeyState;
-use crate::protocols::deployments::recount::totals::Total;
-use crate::protocols::deployments::recount::{is_long, is_recounted};
 use crate::protocols::deployments::takeover::pods::CountedPods;
 use crate::protocols::deployments::takeover::rule::KnownUsage;
 use crate::quota::{EPSILON, KeyNo, LimitNo, Timestamp, Window};
@@ -39,7 +40,7 @@ impl Deployments {
     /// Returns the usage of a window or slice by all replicas, including those of earlier fleets.
     pub(crate) fn known_usage(&self, fleet: &Fleet, key: KeyNo, window: Window) -> KnownUsage {
         let state = &self.limits.keys[key];
-        let history = &self.recount.history;
+        let history = &self.history;
         let named = WindowKey::of(&state.key, window);
         let account = state.open.get(&window.number());
         let me = fleet.roster.me();
@@ -66,10 +67,22 @@ impl Deployments {
             }
         }
 
-        // Pods without takeovers do record the usage of the windows that they recount, until all of them restart.
-        let is_covered = is_recounted(state.key.quota) && window.start() >= history.coverage.since;
+        // The history has all usage of the long fixed windows that it covers, even if some pods have not stored theirs.
+        let is_covered = is_long_fixed(state.key.quota) && window.start() >= history.coverage.since;
         known.is_incomplete &= !is_covered;
+        known.is_incomplete |= window.start() < self.earliest_usable_window(fleet);
         known
+    }
+
+    /// Returns the start of the earliest window that this replica may take over, which is never without takeovers.
+    pub(crate) fn takes_over_since(&self, fleet: &Fleet) -> Timestamp {
+        if fleet.roster.allows_takeover() { self.earliest_usable_window(fleet) } else { Timestamp::NEVER }
+    }
+
+    /// With `first_window: wait`, a takeover leaves the windows closed that began before the fleet did.
+    fn earliest_usable_window(&self, fleet: &Fleet) -> Timestamp {
+        let waits = fleet.roster.allows_takeover() && fleet.roster.chosen_first_window() == FirstWindow::Wait;
+        if waits { self.history.coverage.since } else { Timestamp::ZERO }
     }
 
     /// Returns the usage of the running window, or of a bucket's unexpired slices from the newest to the oldest.
@@ -99,7 +112,7 @@ impl Deployments {
     /// Returns whether the history has a total of this window: its fleet-wide usage from a state file, or a mark that
     /// some usage is unrecorded.
     pub(super) fn has_total(&self, key: KeyNo, window: Window) -> bool {
-        self.recount.history.totals(WindowKey::of(&self.limits.keys[key].key, window)).next().is_some()
+        self.history.totals(WindowKey::of(&self.limits.keys[key].key, window)).next().is_some()
     }
 
     /// Returns the usage of the windows that a long quota has replaced, as when a restart changes its time zone. Much
@@ -116,10 +129,10 @@ impl Deployments {
         // A window counts as much longer if it ends more than twice this quota's length from now.
         let latest_end = now.plus(state.slices.length() * 2 * state.slices.lifetime as u32);
 
-        let windows = self.recount.history.windows_of_unit(name_of(state)).into_iter();
+        let windows = self.history.windows_of_unit(name_of(state)).into_iter();
         let replaced =
             windows.filter(|window| !shapes.contains(&window.shape) && now < window.end && window.end <= latest_end);
-        replaced.map(|window| self.recount.history.usage(window)).fold(0, u64::saturating_add)
+        replaced.map(|window| self.history.usage(window)).fold(0, u64::saturating_add)
     }
 
     /// Returns whether an older peer has yet to show if it keeps a record of this quota's usage.
@@ -127,7 +140,7 @@ impl Deployments {
         let reachable = pods.peers.iter().filter(|peer| peer.is_reachable).map(|peer| peer.id);
         let older = reachable.filter(|id| may_be_older(*id, fleet.roster.me()));
         // A peer that has just ended is awaited until the end of this tick, when its windows are marked.
-        let mut awaited = older.chain(self.recount.ticks_without_summary.keys().copied());
+        let mut awaited = older.chain(self.summaries.ticks_without_summary.keys().copied());
         let state = &self.limits.keys[key];
         // A peer's rows have all usage of the short windows that began after its start.
         let may_lack_usage =
@@ -138,9 +151,9 @@ impl Deployments {
     /// Returns whether a peer's settings allow takeovers, if that is known.
     fn takes_over(&self, peer: ReplicaId) -> Option<bool> {
         // Peers with `keep` never send a summary.
-        let ticks = self.recount.ticks_without_summary.get(&peer);
+        let ticks = self.summaries.ticks_without_summary.get(&peer);
         let is_overdue = ticks.is_some_and(|ticks| *ticks > SUMMARY_OVERDUE_TICKS);
-        let announced = self.recount.peers.get(&peer).map(|summary| summary.takes_over);
+        let announced = self.summaries.peers.get(&peer).map(|summary| summary.takes_over);
         announced.or(is_overdue.then_some(false))
     }
 
@@ -156,17 +169,17 @@ impl Deployments {
         let older = BTreeSet::from_iter(ids.filter(|id| may_be_older(*id, me) && fleet.is_reachable(*id, now)));
 
         // A peer can end before its summary is overdue. It then counts as one that sends none.
-        let recount = &mut self.recount;
-        recount.ticks_without_summary.retain(|id, _| !recount.peers.contains_key(id));
-        let oldest = older.iter().chain(recount.ticks_without_summary.keys()).min().copied().unwrap_or(me);
-        let mut ended = recount.ticks_without_summary.iter().filter(|(id, _)| !older.contains(id));
+        let summaries = &mut self.summaries;
+        summaries.ticks_without_summary.retain(|id, _| !summaries.peers.contains_key(id));
+        let oldest = older.iter().chain(summaries.ticks_without_summary.keys()).min().copied().unwrap_or(me);
+        let mut ended = summaries.ticks_without_summary.iter().filter(|(id, _)| !older.contains(id));
         let has_ended_without_summary = ended.any(|(_, ticks)| *ticks >= SUMMARY_EXPECTED_TICKS);
-        recount.ticks_without_summary.retain(|id, _| older.contains(id));
+        summaries.ticks_without_summary.retain(|id, _| older.contains(id));
 
         // A crashed peer stays reachable for some ticks, which must not count.
-        for id in older.iter().filter(|id| !recount.peers.contains_key(id)) {
+        for id in older.iter().filter(|id| !summaries.peers.contains_key(id)) {
             let has_sent = fleet.peers.get(*id).is_some_and(|peer| now.since(peer.last_seen) <= fleet.time.interval);
-            *recount.ticks_without_summary.entry(*id).or_default() += u64::from(has_sent);
+            *summaries.ticks_without_summary.entry(*id).or_default() += u64::from(has_sent);
         }
 
         if has_ended_without_summary || older.iter().any(|id| self.takes_over(*id) == Some(false)) {
@@ -196,7 +209,7 @@ impl Deployments {
     fn mark_unrecorded(&mut self, key: KeyNo, until: Timestamp, now: Timestamp) {
         let state = &self.limits.keys[key];
         for slice in state.unexpired_slices(now).filter(|slice| slice.start() <= until) {
-            self.recount.history.record_total(WindowKey::of(&state.key, slice), Total::UNRECORDED, now);
+            self.history.record_total(WindowKey::of(&state.key, slice), Total::UNRECORDED, now);
         }
     }
 
@@ -216,7 +229,7 @@ impl Deployments {
 
     /// Stores the known usage of a quota, so that a restart of all pods does not make it look unused.
     pub(crate) fn store_usage(&mut self, fleet: &mut Fleet, key: KeyNo, now: Timestamp) {
-        if self.checkpoint.is_none() || !fleet.roster.is_whole_limit() {
+        if self.checkpoint.is_none() || !fleet.roster.stores_usage() {
             return;
         }
         self.mark_predecessors_usage(key, now);
@@ -238,7 +251,7 @@ impl Deployments {
     /// Handles a new configuration in a process whose predecessor may have stored no usage.
     pub(crate) fn confirm_usage_after_reload(&mut self, fleet: &mut Fleet, now: Timestamp) {
         // Without any limit, the configuration is probably still to come.
-        if !fleet.roster.is_whole_limit() || self.limits.numbers().next().is_none() {
+        if !fleet.roster.stores_usage() || self.limits.numbers().next().is_none() {
             return;
         }
 
@@ -291,7 +304,7 @@ impl Deployments {
     /// Returns whether each request must take the slow path, where its usage is stored. Otherwise a replica without peers
     /// would refill a long window with each crash.
     pub(super) fn stores_each_request(&self, fleet: &Fleet, key: KeyNo) -> bool {
-        let stores_usage = self.checkpoint.is_some() && fleet.roster.is_whole_limit();
+        let stores_usage = self.checkpoint.is_some() && fleet.roster.stores_usage();
         stores_usage && !fleet.attached && is_long(self.limits.keys[key].key.quota)
     }
 
@@ -299,11 +312,11 @@ impl Deployments {
     pub(super) fn record_closed_slice(&mut self, fleet: &Fleet, key: KeyNo, now: Timestamp) {
         let state = &self.limits.keys[key];
         let Some(account) = state.open.first() else { return };
-        if fleet.roster.is_whole_limit() && is_long(account.key.quota) {
-            self.recount.history.forget_ended(now);
+        if fleet.roster.stores_usage() && is_long(account.key.quota) {
+            self.history.forget_ended(now);
             let row = RowKey { window: WindowKey::of(&account.key, account.window), replica: fleet.roster.me().bits() };
             let usage = account.usage(&state.ring);
-            self.recount.history.record(row, [usage.reserved, usage.refunded], now);
+            self.history.record(row, [usage.reserved, usage.refunded], now);
         }
     }
 }

@@ -4,6 +4,7 @@
 use crate::membership::Fleet;
 use crate::message::{ReplicaId, Row};
 use crate::protocols::deployments::Deployments;
+use crate::protocols::deployments::history::is_long_fixed;
 use crate::protocols::deployments::peers::change_log::RowId;
 use crate::protocols::deployments::windows::account::Merged;
 use crate::quota::{EPSILON, MAX_LEAD, Timestamp};
@@ -16,7 +17,7 @@ impl Deployments {
             return;
         }
 
-        // A recount needs this usage even if the quota is unknown here or the row is ignored below.
+        // A takeover needs this usage even if the quota is unknown here or the row is ignored below.
         self.record_history(fleet, row, now);
         let Some((key, window)) = self.limits.find_or_hold(&row.key, row.window, now) else {
             fleet.notes.ignored.unknown_key += 1;
@@ -68,8 +69,8 @@ impl Deployments {
         }
 
         let limit = state.limit;
-        // A recount applies a new amount on one replica after the other. Their configurations show any real difference.
-        let is_same = account.key == row.key || account.recounted_steps > 0;
+        // A takeover applies a new amount on one replica after the other. Their configurations show any real difference.
+        let is_same = account.key == row.key || (fleet.roster.allows_takeover() && is_long_fixed(row.key.quota));
         if is_busy {
             self.limits[limit].peers_busy = now;
         }

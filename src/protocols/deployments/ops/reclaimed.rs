@@ -15,9 +15,8 @@ impl Deployments {
         for account in self.limits.keys[key].open.values_mut().filter(|account| account.window.end() > now) {
             let slices = account.key.quota.slices();
             let window = account.window;
-            // Recounted steps are left out, because the recount has withdrawn any of their shares that existed twice.
-            let steps = (account.recounted_steps.into()..account.released_steps())
-                .map(|step| (slices.step_period(window, step), slices.step_amount(step)));
+            let steps =
+                (0..account.released_steps()).map(|step| (slices.step_period(window, step), slices.step_amount(step)));
             // A bucket's account also holds the shares of its earlier unexpired slices. For other windows this is
             // empty.
             let carried = (window.number() + 1).saturating_sub(slices.lifetime)..window.number();

@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::admit::{Shortfall, required};
 use crate::membership::Fleet;
 use crate::protocols::deployments::Deployments;
+use crate::protocols::deployments::history::is_long_fixed;
 use crate::protocols::deployments::queue::AdmissionRequest;
 use crate::protocols::deployments::takeover::pods::counts_silent_pod;
 use crate::quota::{ClassNo, Denied, KeyNo, LimitNo, MAX_OBEYED_DELAY, Obstacle, Standing, Timestamp, Window};
@@ -59,9 +60,10 @@ impl Deployments {
             }
         };
 
-        // The usage of earlier fleets is in no row.
-        let has_totals = fleet.roster.is_whole_limit() && slices.lifetime == 1 && self.has_total(key, window);
-        let used = if has_totals { used.max(self.known_usage(fleet, key, window).used) } else { used };
+        // The usage of earlier fleets is in no row, and that of departed replicas may be only in the history.
+        let has_history = slices.lifetime == 1 && (is_long_fixed(quota) || self.has_total(key, window));
+        let knows_more = has_history && fleet.roster.stores_usage();
+        let used = if knows_more { used.max(self.known_usage(fleet, key, window).used) } else { used };
 
         let spendable = balance.max(0) as u64;
         // Count only the quota that this replica owns, without the extra that `elastic` mode lets it spend. The peers'

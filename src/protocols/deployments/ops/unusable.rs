@@ -6,13 +6,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::membership::Fleet;
-use crate::membership::roster::LostPods;
 use crate::membership::unusable::{Kind, Reason, Unusable};
 use crate::message::ReplicaId;
-use crate::message::recount::WindowKey;
+use crate::message::history::WindowKey;
 use crate::protocols::deployments::Deployments;
-use crate::protocols::deployments::recount::{is_long, is_recounted};
-use crate::quota::{KeyNo, Mode, Quota, Timestamp, Window};
+use crate::protocols::deployments::history::{is_long, is_long_fixed};
+use crate::quota::{KeyNo, Mode, Quota, Timestamp};
 
 /// With a majority, a silent pod is skipped within this time, unless the gossip interval is over a second.
 const SKIPPED_WITHIN: Duration = Duration::from_secs(15);
@@ -28,7 +27,7 @@ impl Deployments {
         let limits = self.limits.iter().filter(|(_, limit)| limit.configured && limit.mode != Mode::Observe);
         for key in limits.flat_map(|(number, _)| self.limits.in_force(number, now)) {
             let state = &self.limits.keys[key];
-            if !is_recounted(state.key.quota) {
+            if !is_long_fixed(state.key.quota) {
                 found.extend(self.withheld_from_takeover(fleet, key, now));
                 continue;
             }
@@ -54,12 +53,16 @@ impl Deployments {
                     continue;
                 }
                 let cause = if !has_rights {
-                    Reason::SumMode
+                    Some(Reason::SumMode)
+                } else if is_unrecorded && window.start() >= self.takes_over_since(fleet) {
+                    Some(Reason::Unrecorded)
                 } else if is_unrecorded {
-                    Reason::Unrecorded
+                    Some(Reason::UnknownUsage)
                 } else {
-                    self.why_not_recounted(fleet, window, kind, now)
+                    why_not_taken_over(fleet, kind, now)
                 };
+                let Some(cause) = cause else { continue };
+
                 let limit = self.limits[state.limit].name.clone();
                 found.push(Unusable { limit, quota, kind, amount, until: window.end(), cause });
             }
@@ -138,37 +141,20 @@ impl Deployments {
         let released = slices.released(counted);
         (i128::from(released) - known - untaken.ceil() as i128).clamp(0, released.into()) as u64
     }
+}
 
-    /// Returns the first reason that keeps a recount from correcting a window.
-    fn why_not_recounted(&self, fleet: &Fleet, window: Window, kind: Kind, now: Timestamp) -> Reason {
-        let roster = &fleet.roster;
-        let name = |id: ReplicaId| match roster.everybody().find(|(other, ..)| *other == id) {
-            Some((_, endpoint, _)) => endpoint.node.to_string(),
-            None => id.to_string(),
-        };
-        let peer = |matches: &dyn Fn(ReplicaId) -> bool| {
-            let mut ids = roster.peers().map(|(id, _)| id);
-            ids.find(|id| matches(*id)).map(name)
-        };
-        let silent = peer(&|id| !fleet.is_reachable(id, now)).or_else(|| Some(roster.unresolved().next()?.to_string()));
+/// Returns what keeps the pods from correcting a window whose usage they know, or `None` if they are about to.
+fn why_not_taken_over(fleet: &Fleet, kind: Kind, now: Timestamp) -> Option<Reason> {
+    let roster = &fleet.roster;
+    let takes_over = roster.allows_takeover();
+    let unreachable = roster.peers().find(|(id, _)| !fleet.is_reachable(*id, now));
+    let unreachable = unreachable.map(|(_, endpoint)| endpoint.node.to_string());
+    let silent = unreachable.or_else(|| Some(roster.unresolved().next()?.to_string()));
 
-        // A reachable peer that is not in `recount.peers` has sent no summary, as those with `keep` do not. The history
-        // has all usage only of the windows from `coverage.since` on, but a takeover also counts stored totals.
-        if !fleet.attached && kind == Kind::Missing {
-            Reason::UnknownUsage
-        } else if roster.lost_pods() == LostPods::Keep {
-            match silent {
-                Some(pod) if kind == Kind::Missing => Reason::Unreachable { pod, is_recounted: false },
-                _ => Reason::Keep,
-            }
-        } else if let Some(pod) = peer(&|id| fleet.is_reachable(id, now) && !self.recount.peers.contains_key(&id)) {
-            Reason::NoSummary(pod)
-        } else if window.start() < self.recount.history.coverage.since && !roster.allows_takeover() {
-            Reason::UnknownUsage
-        } else if let Some(pod) = silent {
-            Reason::Unreachable { pod, is_recounted: true }
-        } else {
-            fleet.running_non_member().map(name).map_or(Reason::Disagreement, Reason::StillRunning)
-        }
+    match (kind, silent) {
+        (Kind::Missing, Some(pod)) => Some(Reason::Unreachable { pod, takes_over }),
+        _ if takes_over => None,
+        (Kind::Missing, None) if !fleet.attached => Some(Reason::UnknownUsage),
+        _ => Some(Reason::Keep),
     }
 }

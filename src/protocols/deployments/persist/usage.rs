@@ -5,8 +5,8 @@
 
 use super::format::Rights;
 use super::{Checkpoint, StoredTotal};
-use crate::message::recount::WindowKey;
-use crate::protocols::deployments::recount::totals::Total;
+use crate::message::history::WindowKey;
+use crate::protocols::deployments::history::totals::Total;
 use crate::quota::{Key, Timestamp, Window};
 
 impl Checkpoint {

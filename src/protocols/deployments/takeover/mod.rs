@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::message::ReplicaId;
-use crate::message::recount::WindowKey;
+use crate::message::history::WindowKey;
 use crate::quota::{Quota, Shape, Timestamp, Window};
 
 #[derive(Debug, Default)]
@@ -90,13 +90,6 @@ impl Takeovers {
     pub(crate) fn add_restored(&mut self, shape: Shape, window: Window, amount: u64) {
         let takeover = self.get(shape, window);
         self.set(shape, Takeover { issued: takeover.issued.saturating_add(amount), ..takeover });
-    }
-
-    /// Forgets a gap that a recount has closed. Otherwise the recount's transfers in transit would seem to continue it.
-    pub(crate) fn forget_gap(&mut self, shape: Shape, window: Window) {
-        let mut takeover = self.get(shape, window);
-        takeover.observe(0);
-        self.set(shape, takeover);
     }
 
     pub(crate) fn forget_ended(&mut self, now: Timestamp) {

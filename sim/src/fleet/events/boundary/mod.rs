@@ -2,7 +2,7 @@
 //! fail, work by altering messages here.
 //!
 //! Invariant: without a planted bug, every message passes through unchanged, except at the pods that the plan has
-//! withhold their additions, or ignore recounts.
+//! withhold their additions, or ignore the history.
 
 mod steps;
 
@@ -25,8 +25,6 @@ pub(in crate::fleet) struct Boundary {
     /// The same inflated totals for transfers of a per-caller limit's quota, by receiver, sender, window and caller.
     caller_added: BTreeMap<(usize, ReplicaId, WindowId, CallerId), u64>,
     numbers: u64,
-    /// Whether the datagram that is being handled has a reply to a poll, so that transfers are its result.
-    has_reply: bool,
     usage: UsageBugs,
 }
 
@@ -37,7 +35,6 @@ impl Boundary {
             added: BTreeMap::new(),
             caller_added: BTreeMap::new(),
             numbers: 1 << 40,
-            has_reply: false,
             usage: UsageBugs::default(),
         }
     }

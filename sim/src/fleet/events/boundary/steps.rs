@@ -1,13 +1,12 @@
 //! Passing of messages through the hooks.
 
-use quotum::ledger::recount::RecountMessage;
 use quotum::ledger::silence::SilenceMessage;
 use quotum::ledger::{CallerOp, Message, ReplicaId, Row, Transmit};
 
 use super::{Receipt, corrupt_outgoing};
 use crate::Micros;
 use crate::canary::Canary;
-use crate::fleet::events::{recount_bugs, slot_bugs, takeover_bugs};
+use crate::fleet::events::{history_bugs, slot_bugs, takeover_bugs};
 use crate::fleet::world::World;
 
 /// How long a pod withholds its additions from a new peer. A pod of 0.8.0 does so until it knows that peer's version.
@@ -31,8 +30,8 @@ impl World {
             self.reach("handoff of callers");
         }
 
-        if self.ignores_recounts(replica) {
-            transmits.retain(|transmit| !matches!(transmit.message, Message::Recount(_)));
+        if self.ignores_history(replica) {
+            transmits.retain(|transmit| !matches!(transmit.message, Message::History(_)));
         }
 
         let Some(canary) = self.boundary.canary else { return transmits };
@@ -41,8 +40,6 @@ impl World {
             transmits.retain(|transmit| !matches!(transmit.message, Message::Roster(_)));
         }
 
-        let is_result = std::mem::take(&mut self.boundary.has_reply) && canary == Canary::ResultNotDebited;
-        let canary = if is_result { Canary::TransferWithoutDebit } else { canary };
         for transmit in &mut transmits {
             corrupt_outgoing(canary, me, &mut transmit.message);
         }
@@ -63,17 +60,16 @@ impl World {
                 self.reach("additions withheld");
             }
         }
-        if self.ignores_recounts(replica) {
-            let recounts = messages.extract_if(.., |message| matches!(message, Message::Recount(_))).count();
-            if recounts > 0 {
-                self.reach("a pod ignored a recount");
+        if self.ignores_history(replica) {
+            let ignored = messages.extract_if(.., |message| matches!(message, Message::History(_))).count();
+            if ignored > 0 {
+                self.reach("a pod ignored a history");
             }
         }
 
         let Some(canary) = self.boundary.canary else { return messages };
         let me = self.replicas[replica].id;
         let local_ms = self.replicas[replica].local_ms(self.at, self.plan.phase);
-        self.boundary.has_reply = messages.iter().any(recount_bugs::is_reply);
 
         if matches!(canary, Canary::DeadSpendLost | Canary::TakeoverForgetsDeparted) {
             let dead: Vec<ReplicaId> =
@@ -116,7 +112,7 @@ impl World {
                 _ => {
                     let is_leaving =
                         self.by_id.get(&from).is_some_and(|sender| self.replicas[*sender].leaving.is_some());
-                    recount_bugs::corrupt(canary, message);
+                    history_bugs::corrupt(canary, message);
                     slot_bugs::corrupt(canary, is_leaving, message);
                     self.boundary.usage.corrupt(canary, from, me, message);
                 }
@@ -147,7 +143,6 @@ fn is_dropped(canary: Canary, message: &Message) -> bool {
         (canary, message),
         (Canary::SavingsDropped, Message::Savings(_))
             | (Canary::ClassRequestsIgnored, Message::RequestFor(..))
-            | (Canary::PollIgnored, Message::Recount(RecountMessage::Poll { .. }))
             | (Canary::WitnessIgnored, Message::Silence(SilenceMessage::Reply(_)))
             | (Canary::WaitingPodCounted, Message::Silence(SilenceMessage::Waiting(_)))
             | (Canary::ReclaimedShareLent, Message::Silence(SilenceMessage::Reclaimed(_)))

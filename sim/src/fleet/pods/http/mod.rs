@@ -155,11 +155,7 @@ impl HttpWorld {
 
     /// Returns a limiter builder for the configured deployments.
     pub(in crate::fleet) fn builder(&self) -> Builder {
-        let builder = quotum::server::builder(&self.config.deployments);
-        match self.config.preset {
-            Some(preset) if self.canary != Some(Canary::NoTakeover) => builder.preset(preset),
-            _ => builder,
-        }
+        quotum::server::builder(&self.config.deployments).preset(self.config.preset)
     }
 
     fn records(&self) -> Vec<Vec<Record>> {
@@ -191,13 +187,14 @@ fn config_text(plan: &Plan, http: &Http, canary: Option<Canary>) -> String {
     };
     let provider = http.provider.map(|provider| format!("provider: {}", provider.name));
     let mut provider = provider.unwrap_or_else(|| "reserve: bound".into());
-    let mut preset = String::new();
+    let mut preset = String::from("gossip: { lost_pods: keep }\n");
     if let Some(name) = plan.preset.map(Preset::name) {
         let is_bucket = matches!(quota.kind(), WindowKind::Bucket { .. });
-        preset = format!("preset: {name}\n");
+        preset = if plan.preset == Some(Preset::default()) { String::new() } else { format!("preset: {name}\n") };
         provider = format!("provider: {}", if is_bucket { "anthropic" } else { "none" });
         match canary {
             Some(Canary::PresetFailsOver) => preset += "gossip: { lost_pods: failover }\n",
+            Some(Canary::NoTakeover) => preset += "gossip: { lost_pods: keep }\n",
             Some(Canary::PresetAdmits) => preset += "gossip: { first_window: admit }\n",
             Some(Canary::PresetEstimates) => provider += ", reserve: auto",
             _ => {}

@@ -6,7 +6,7 @@
 //! lock.
 //!
 //! Each class has two entries: one at an even index for its ordinary (*light*) callers, and the next for its heavy
-//! hitters. In this module, `stake` names such an entry, and is unrelated to the stake in a recount.
+//! hitters. In this module, `stake` names such an entry.
 
 mod backlog;
 mod floors;

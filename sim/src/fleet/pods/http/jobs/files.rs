@@ -27,7 +27,7 @@ pub(super) fn config(script: &Script, before: u64, callers_file: &Path, canary: 
         Classes::Weighted => ", classes: { chat: 7, batch: 3 }".into(),
         Classes::Guaranteed => format!(", classes: {{ chat: {{ weight: 9, guaranteed: {GUARANTEED}% }}, batch: 1 }}"),
     };
-    let preset = if script.provider.is_some() { "preset: whole_limit\n" } else { "" };
+    let preset = if script.provider.is_some() { "" } else { "gossip: { lost_pods: keep }\n" };
     let counting = script.provider.map_or(format!("reserve: {reserve}"), |name| format!("provider: {name}"));
     let mut text = format!("{preset}proxy: {{ callers_file: {callers_file:?}, forward_proxy: none }}\ndeployments:\n");
     for (number, it) in script.deployments.iter().enumerate() {

@@ -30,8 +30,8 @@ pub(super) fn config(setup: &Setup, callers_file: &Path) -> String {
     if setup.has_little_memory {
         let _ = writeln!(text, "  max_body: {SMALL_MAX_BODY}\n  max_bodies: {}", 8 * SMALL_MAX_BODY);
     }
-    if setup.has_preset {
-        text += "preset: whole_limit\n";
+    if !setup.has_preset {
+        text += "gossip: { lost_pods: keep }\n";
     }
     text += "deployments:\n";
     for (number, deployment) in setup.deployments.iter().enumerate() {

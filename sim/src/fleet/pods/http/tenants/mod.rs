@@ -179,6 +179,7 @@ pub(super) async fn start(
     let config = source.load().unwrap_or_else(|error| panic!("the generated configuration is invalid: {error}"));
     let builder = quotum::server::builder(&config.deployments).clock(clock);
     let limiter = builder.seed(plan.seed.wrapping_add(number as u64)).build().expect("the limits are valid");
+    limiter.set_lost_pods(config.gossip.lost_pods);
     let cluster = if plan.slots == 1 {
         tokio::spawn(quotum::pod::alone::drive(limiter.clone()));
         None

@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use crate::message::ReplicaId;
-use crate::message::recount::{Coverage, MAX_ENTRIES, RecountMessage, Rest, RowKey, Spent, Summary, WindowKey};
+use crate::message::history::{Coverage, HistoryMessage, MAX_ENTRIES, Rest, RowKey, Spent, Summary, WindowKey};
 use crate::quota::Timestamp;
 
-/// The most rows that are kept, in about 30 MB. A window that loses one is not recounted.
+/// The most rows that are kept, in about 30 MB. A window that loses one is no longer covered.
 const MAX_ROWS: usize = 1 << 18;
 
 /// The pages that are sent for one request.
@@ -98,7 +98,7 @@ impl History {
         &mut self,
         own: &Summary,
         peers: &BTreeMap<ReplicaId, Summary>,
-    ) -> Option<(ReplicaId, RecountMessage)> {
+    ) -> Option<(ReplicaId, HistoryMessage)> {
         self.read.retain(|id, _| peers.contains_key(id));
         self.fetch.take_if(|fetch| !peers.contains_key(&fetch.peer));
 
@@ -117,7 +117,7 @@ impl History {
             self.fetches += 1;
         }
 
-        self.fetch.map(|fetch| (fetch.peer, RecountMessage::Fetch { number: self.fetches, after: fetch.after }))
+        self.fetch.map(|fetch| (fetch.peer, HistoryMessage::Fetch { number: self.fetches, after: fetch.after }))
     }
 
     /// Returns whether a peer's history is being read.
@@ -131,7 +131,7 @@ impl History {
     }
 
     /// Returns the reply to a peer's request.
-    pub(crate) fn pages(&self, number: u64, mut after: RowKey) -> Vec<RecountMessage> {
+    pub(crate) fn pages(&self, number: u64, mut after: RowKey) -> Vec<HistoryMessage> {
         let later = self.rows.range((Bound::Excluded(after), Bound::Unbounded));
         let mut later = later.map(|(row, spent)| (*row, *spent)).peekable();
 
@@ -146,7 +146,7 @@ impl History {
                 Some(_) => Rest::Sent,
             };
             let last = rows.last().map_or(after, |(row, _)| *row);
-            pages.push(RecountMessage::Page { number, rest, after, rows });
+            pages.push(HistoryMessage::Page { number, rest, after, rows });
             after = last;
         }
         pages
@@ -156,10 +156,10 @@ impl History {
     pub(crate) fn read_page(
         &mut self,
         from: ReplicaId,
-        page: RecountMessage,
+        page: HistoryMessage,
         now: Timestamp,
-    ) -> Option<RecountMessage> {
-        let RecountMessage::Page { number, rest, after, rows } = page else { return None };
+    ) -> Option<HistoryMessage> {
+        let HistoryMessage::Page { number, rest, after, rows } = page else { return None };
         let fetch = self.fetch.as_mut()?;
         // Ignore a page of another fetch, and one that does not continue where the last one ended.
         if fetch.peer != from || self.fetches != number || fetch.after != after {
@@ -179,6 +179,6 @@ impl History {
             self.read.insert(from, summary);
             self.fetch = None;
         }
-        (rest == Rest::OnRequest).then_some(RecountMessage::Fetch { number, after })
+        (rest == Rest::OnRequest).then_some(HistoryMessage::Fetch { number, after })
     }
 }

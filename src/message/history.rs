@@ -1,18 +1,16 @@
-//! Messages of the recount of deployments' long windows (docs/internals/algorithm.md section 22). Pods with
+//! Messages by which replicas share the history of deployments' long windows (docs/internals/algorithm.md section 22). Pods with
 //! `lost_pods: keep` send none.
 //!
-//! All fields are LEB128 numbers. A reader ignores a message of an unknown kind.
+//! All fields are LEB128 numbers. A reader ignores a message of an unknown kind. Pods of 0.8.0 also send the kinds 1
+//! and 2, and give the summary's `unused` a value.
 //!
 //! ```text
-//! message = 0 since founded members departed windows leaves [1] summary, with the 1 from a pod that takes over
-//!         | 1 number (window amount)*                       poll
-//!         | 2 number (window tally)*                        reply
+//! message = 0 since founded members departed unused leaves [1]  summary, with the 1 from a pod that takes over
 //!         | 3 number row                                    fetch
 //!         | 4 number rest row (row reserved refunded)*      page
 //!         | 5                                               receipt
 //! window  = end limit unit shape
 //! row     = window high low                                 the halves of a replica id
-//! tally   = view amount configured stake used debt          the stake in two's complement
 //! ```
 
 use super::leb128::{put_number, take_number};
@@ -89,40 +87,17 @@ impl Coverage {
     }
 }
 
-/// Hashes of a replica's state, from which its peers see that a fetch or a poll is due.
+/// Hashes of a replica's state, from which its peers see that a fetch is due.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Summary {
     pub coverage: Coverage,
-    /// Of its members, or `None` while they are not settled. It then answers no poll, and sends 0.
+    /// Of its members, or `None` while they are not settled. It then sends 0.
     pub members: Option<u64>,
     /// Of the usage of all other replicas.
     pub departed: u64,
-    /// Of its windows' amounts, release steps and stakes.
-    pub windows: u64,
     pub is_leaving: bool,
-    /// Whether its settings allow takeovers, so that its history also has long buckets and sliding windows.
+    /// Whether it takes over, so that its history also has long buckets and sliding windows. Only 0.8.0 sends false.
     pub takes_over: bool,
-}
-
-/// A member's part in one window.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Tally {
-    /// A hash of the members, the released steps, and the usage of replicas that are no members.
-    pub view: u64,
-    /// The amount that is in force on the member.
-    pub amount: u64,
-    /// The amount in its configuration, or 0 if it has the window only for its peers.
-    pub configured: u64,
-    /// Its rights, plus what it gave to members, minus what it received from them. Neither spending nor a transfer
-    /// between members changes it.
-    pub stake: i64,
-    pub used: u64,
-    pub debt: u64,
-}
-
-impl Tally {
-    /// The reply of a member that cannot count a window. It agrees with no other tally.
-    pub(crate) const NONE: Self = Self { view: 0, amount: 0, configured: 0, stake: 0, used: 0, debt: 0 };
 }
 
 /// What follows a page.
@@ -134,17 +109,8 @@ pub enum Rest {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum RecountMessage {
+pub enum HistoryMessage {
     Summary(Summary),
-    /// Asks for tallies. Each window comes with the amount that is in force on the sender.
-    Poll {
-        number: u64,
-        windows: Vec<(WindowKey, u64)>,
-    },
-    Reply {
-        number: u64,
-        tallies: Vec<(WindowKey, Tally)>,
-    },
     /// Asks for the usage that the receiver knows.
     Fetch {
         number: u64,
@@ -160,7 +126,7 @@ pub enum RecountMessage {
     Receipt,
 }
 
-impl RecountMessage {
+impl HistoryMessage {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         let mut put = |first: &[u64], second: &[u64]| {
@@ -170,26 +136,13 @@ impl RecountMessage {
         };
 
         match self {
-            Self::Summary(Summary { coverage, members, departed, windows, is_leaving, takes_over }) => {
+            Self::Summary(Summary { coverage, members, departed, is_leaving, takes_over }) => {
                 put(
                     &[0, coverage.since.unix_ms(), coverage.founded.unix_ms()],
-                    &[members.unwrap_or(0), *departed, *windows, (*is_leaving).into()],
+                    &[members.unwrap_or(0), *departed, 0, (*is_leaving).into()],
                 );
                 if *takes_over {
                     put(&[1], &[]);
-                }
-            }
-            Self::Poll { number, windows } => {
-                put(&[1], &[*number]);
-                for (window, amount) in windows {
-                    put(&window.numbers(), &[*amount]);
-                }
-            }
-            Self::Reply { number, tallies } => {
-                put(&[2], &[*number]);
-                for (window, tally) in tallies {
-                    let Tally { view, amount, configured, stake, used, debt } = *tally;
-                    put(&window.numbers(), &[view, amount, configured, stake as u64, used, debt]);
                 }
             }
             Self::Receipt => put(&[5], &[]),
@@ -211,24 +164,11 @@ impl RecountMessage {
 
         let time = Timestamp::from_unix_ms;
         Some(match *numbers.as_slice() {
-            [0, since, founded, members, departed, windows, leaves, ref more @ ..] => {
+            [0, since, founded, members, departed, _unused, leaves, ref more @ ..] => {
                 let coverage = Coverage { since: time(since), founded: time(founded) };
                 let takes_over = more.first() == Some(&1);
                 let members = (members != 0).then_some(members);
-                Self::Summary(Summary { coverage, members, departed, windows, is_leaving: leaves > 0, takes_over })
-            }
-            [1, number, ref all @ ..] => {
-                let read = |[window @ .., amount]: [u64; 5]| (WindowKey::from_numbers(window), amount);
-                Self::Poll { number, windows: entries(all, read)? }
-            }
-            [2, number, ref all @ ..] => {
-                let read = |[window @ .., view, amount, configured, stake, used, debt]: [u64; 10]| {
-                    (
-                        WindowKey::from_numbers(window),
-                        Tally { view, amount, configured, stake: stake as i64, used, debt },
-                    )
-                };
-                Self::Reply { number, tallies: entries(all, read)? }
+                Self::Summary(Summary { coverage, members, departed, is_leaving: leaves > 0, takes_over })
             }
             [3, number, ref after @ ..] => Self::Fetch { number, after: RowKey::from_numbers(*after.first_chunk()?) },
             [4, number, rest, ref all @ ..] => {
@@ -252,8 +192,8 @@ fn entries<const N: usize, T>(numbers: &[u64], read: impl Fn([u64; N]) -> T) -> 
 
 /// Fuzz target: decodes a message, and checks that encoding it again changes nothing.
 pub fn fuzz(bytes: &[u8]) {
-    if let Some(message) = RecountMessage::decode(bytes) {
-        assert_eq!(RecountMessage::decode(&message.encode()), Some(message));
+    if let Some(message) = HistoryMessage::decode(bytes) {
+        assert_eq!(HistoryMessage::decode(&message.encode()), Some(message));
     }
 }
 
@@ -271,23 +211,16 @@ mod tests {
             coverage: Coverage { since: at(1), founded: at(2) },
             members: Some(3),
             departed: 4,
-            windows: 5,
             is_leaving: true,
             takes_over: false,
         };
-        let tally = Tally { view: 5, amount: 6, configured: 7, stake: 8, used: 9, debt: 10 };
-        let fixtures: [(_, &[u8]); 7] = [
-            (RecountMessage::Receipt, &[5]),
-            (RecountMessage::Summary(summary), &[0, 1, 2, 3, 4, 5, 1]),
-            (RecountMessage::Summary(Summary { takes_over: true, ..summary }), &[0, 1, 2, 3, 4, 5, 1, 1]),
-            (RecountMessage::Poll { number: 9, windows: vec![(window, 128)] }, &[1, 9, 1, 2, 3, 4, 0x80, 1]),
+        let fixtures: [(_, &[u8]); 5] = [
+            (HistoryMessage::Receipt, &[5]),
+            (HistoryMessage::Summary(summary), &[0, 1, 2, 3, 4, 0, 1]),
+            (HistoryMessage::Summary(Summary { takes_over: true, ..summary }), &[0, 1, 2, 3, 4, 0, 1, 1]),
+            (HistoryMessage::Fetch { number: 9, after: row }, &[3, 9, 1, 2, 3, 4, 5, 6]),
             (
-                RecountMessage::Reply { number: 9, tallies: vec![(window, tally)] },
-                &[2, 9, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10],
-            ),
-            (RecountMessage::Fetch { number: 9, after: row }, &[3, 9, 1, 2, 3, 4, 5, 6]),
-            (
-                RecountMessage::Page {
+                HistoryMessage::Page {
                     number: 9,
                     rest: Rest::Sent,
                     after: RowKey::default(),
@@ -298,7 +231,11 @@ mod tests {
         ];
         for (message, bytes) in fixtures {
             assert_eq!(message.encode(), bytes);
-            assert_eq!(RecountMessage::decode(bytes), Some(message));
+            assert_eq!(HistoryMessage::decode(bytes), Some(message));
         }
+
+        // Pods of 0.8.0 send these.
+        assert_eq!(HistoryMessage::decode(&[0, 1, 2, 3, 4, 5, 1]), Some(HistoryMessage::Summary(summary)));
+        assert_eq!(HistoryMessage::decode(&[1, 9, 1, 2, 3, 4, 0x80, 1]), None);
     }
 }

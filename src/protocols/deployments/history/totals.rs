@@ -3,9 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use super::history::History;
+use super::History;
 use crate::message::ReplicaId;
-use crate::message::recount::{RowKey, WindowKey};
+use crate::message::history::{RowKey, WindowKey};
 use crate::quota::{Quota, Timestamp};
 
 /// The number that is added to the unit of a total's row.

@@ -1,4 +1,4 @@
-//! An account's part in a recount or a takeover.
+//! An account's part in a takeover.
 
 use super::{Account, most};
 use crate::protocols::deployments::peers::index::ReplicaIndex;
@@ -6,21 +6,13 @@ use crate::quota::Key;
 use crate::wallet::Wallets;
 
 impl Account {
-    /// Returns the rights that this replica would have without any transfer to or from a member.
-    pub(crate) fn stake(&self, is_member: impl Fn(ReplicaIndex) -> bool) -> i64 {
-        let given = self.transfers.of(ReplicaIndex::ME).iter().filter(|transfer| is_member(transfer.to));
-        let received = self.transfers.to(ReplicaIndex::ME).filter(|transfer| is_member(transfer.from));
-        let stake = given.fold(self.rights, |sum, transfer| sum.saturating_add_unsigned(transfer.total));
-        received.fold(stake, |sum, transfer| sum.saturating_sub_unsigned(transfer.total))
-    }
-
-    /// Notes that the released steps are in a tally. The poller withdraws any share that exists twice, so all rights may
-    /// be lent again. The row is repeated, because a tally counts a transfer whose messages were all lost as held.
-    pub(crate) fn mark_recounted(&mut self) {
-        self.recounted_steps = self.released_steps;
-        self.reclaimed = 0;
-        self.reissued = 0;
-        self.repeat = self.repeat.max(u8::from(self.touched || self.given() > 0));
+    /// Returns the rights that this replica would have without any transfers.
+    fn allocated(&self) -> i64 {
+        let given = self.transfers.of(ReplicaIndex::ME).iter();
+        let with_given = given.fold(self.rights, |sum, transfer| sum.saturating_add_unsigned(transfer.total));
+        self.transfers
+            .to(ReplicaIndex::ME)
+            .fold(with_given, |sum, transfer| sum.saturating_sub_unsigned(transfer.total))
     }
 
     /// Withholds the shares that peers have reclaimed from transfers. `shares` is their sum under the configured amount.
@@ -33,8 +25,7 @@ impl Account {
         // A provider's lower limit has made the shares smaller. Withholding more would hide what a takeover sends here.
         // A lifetime of 1 excludes token buckets.
         if self.allows_takeover && self.key.quota.lifetime() == 1 {
-            // With every replica as a member, the stake is the rights without any transfers.
-            let allocated = self.stake(|_| true).max(0) as u64;
+            let allocated = self.allocated().max(0) as u64;
             self.reissued = self.reissued.max(shares.saturating_sub(allocated));
         }
     }
@@ -85,22 +76,20 @@ impl Account {
     pub(crate) fn next_step_amount(&self, used_early: u64, ring: &Wallets) -> u64 {
         let slices = self.key.quota.slices();
         let step = self.released_steps();
-        let is_recounted_spent = self.recounted_steps > 0 && self.used(ring) >= slices.released(step + 1);
 
         // A replica in debt still takes its share of the step, which repays the debt.
         if self.owned(ring) < 0 {
             return slices.step_amount(step);
         }
 
-        let unused = if is_recounted_spent { 0 } else { slices.released(step + 1).saturating_sub(used_early) };
+        let unused = slices.released(step + 1).saturating_sub(used_early);
         slices.step_amount(step).min(unused)
     }
 
     /// Returns the usage to compare with the window's amount. What a larger amount allowed earlier is no excess.
     pub(crate) fn used_against_amount(&self, ring: &Wallets) -> u64 {
         // `max_rights` still has the largest amount that was in force in this window.
-        let may_change = self.recounted_steps > 0 || self.allows_takeover;
-        let lowered_by = if may_change { self.max_rights - most(self.key.quota) } else { 0 };
+        let lowered_by = if self.allows_takeover { self.max_rights - most(self.key.quota) } else { 0 };
         self.used(ring).saturating_sub(lowered_by)
     }
 
