@@ -20,7 +20,7 @@ pub(crate) const BUCKET_SLICES: u64 = 3;
 #[derive(Clone, Debug)]
 pub(crate) struct Script {
     pub(crate) bottleneck: Bottleneck,
-    /// With a provider, the deployments' limits are buckets, and the files have `preset: whole_limit` in place of
+    /// With a provider, the deployments' limits are buckets, and the files have the defaults in place of
     /// `overruns` and `reserve`.
     pub(crate) provider: Option<&'static str>,
     pub(crate) overruns: Overruns,

@@ -78,7 +78,7 @@ pub(crate) struct Outages {
     pub(crate) is_gradual: bool,
     /// Whether large requests run for up to 20 s, and use more or less than they have reserved.
     pub(crate) has_long_responses: bool,
-    /// Whether the first pods run without the preset, until [`Outage::AddPreset`].
+    /// Whether the first pods run like those of 0.8.0 without a preset, until [`Outage::AddPreset`].
     pub(crate) adds_preset: bool,
 }
 

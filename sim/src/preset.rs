@@ -1,4 +1,4 @@
-//! The choice of the seeds that run `preset: whole_limit`.
+//! The choice of the seeds that run with the default settings. The others set `lost_pods` themselves.
 
 use quotum::Preset;
 
@@ -6,12 +6,12 @@ use crate::rng::Rng;
 
 /// Returns the preset for about half of a scenario's seeds. It has its own stream, so it changes no other seed's plan.
 pub(crate) fn draw(scenario: &str, seed: u64) -> Option<Preset> {
-    // Without the preset, these lose tokens in ways that the guarantees admit.
+    // With other settings, these lose tokens in ways that the guarantees admit.
     if scenario == "bucket-life" && [9_001_929, 9_003_365, 9_005_048, 2_286_126_256_243].contains(&seed) {
         return Some(Preset::WholeLimit);
     }
 
-    // These regression seeds found their bugs without a preset.
+    // These regression seeds found their bugs with other settings.
     let earlier: &[u64] = match scenario {
         "life" => crate::life::EARLIER_SEEDS,
         "bucket-life" => &[89, 241, 1_181, 9_001_794, 9_002_040, 4_180_626_807_006],

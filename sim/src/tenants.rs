@@ -36,7 +36,7 @@ pub(crate) struct Version {
 #[derive(Clone, Debug)]
 pub(crate) struct Setup {
     pub(crate) deployments: Vec<Deployment>,
-    /// Whether the files have `preset: whole_limit` in place of `overruns` and `reserve: auto`. Every deployment then
+    /// Whether the files have the defaults in place of `overruns` and `reserve: auto`. Every deployment then
     /// has a provider with buckets.
     pub(crate) has_preset: bool,
     pub(crate) overruns: Overruns,

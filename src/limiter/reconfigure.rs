@@ -105,8 +105,7 @@ impl Core {
         }
         self.ledger.configure_only(&limits.values().map(|(limit, _)| *limit).collect::<Vec<_>>());
 
-        let slots = deployments.values().map(|valid| (valid.slots.as_deref(), valid.policy.mode));
-        self.configure_slots(slots, now);
+        self.configure_slots(&deployments, now);
 
         let mut handles = Handles::default();
         for (id, deployment) in deployments {

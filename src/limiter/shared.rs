@@ -16,7 +16,7 @@ use super::policy::Policy;
 use super::preset::Preset;
 use super::silent_peers::SilentPeers;
 use super::waiters::Waiters;
-use crate::ledger::{Admission, Ledger, LimitId, Ticket, Timestamp};
+use crate::ledger::{Admission, Ledger, LimitId, SlotScope, Ticket, Timestamp};
 use crate::poison::IgnorePoison;
 use crate::protocols::{long_windows, slots};
 use crate::quota::{ClassNo, LimitNo};
@@ -91,12 +91,21 @@ pub(super) struct CallerSlotLimit {
 /// The configured size and rejection count of a limit on requests in flight, for the status.
 #[derive(Default)]
 pub(super) struct SlotRecord {
-    pub(super) scope: crate::ledger::SlotScope,
+    pub(super) scope: SlotScope,
     /// The number of slots of a deployment.
     pub(super) configured: Option<u32>,
     /// The number of slots in each definition of a per-caller limit. A definition counts while it has handles.
     pub(super) limits: Vec<(u32, Weak<CallerSlotLimit>)>,
     pub(super) rejected: u64,
+}
+
+/// A deployment's limit on requests in flight.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct SlotLimit {
+    /// Deployments with the same name share the slots.
+    pub(super) name: Arc<str>,
+    pub(super) slots: u32,
+    pub(super) scope: SlotScope,
 }
 
 /// The state of one deployment that the fast path needs.
@@ -114,7 +123,7 @@ pub(super) struct Deployment {
     /// load checks both.
     pub(super) fast_path_margin_ms: AtomicU64,
     pub(super) policy: Policy,
-    pub(super) slots: Option<Arc<super::slots::SlotLimit>>,
+    pub(super) slots: Option<Arc<SlotLimit>>,
     /// Shared by all deployments of a limit, because the upstream counts them together.
     pub(super) pause: Arc<Pause>,
     /// This deployment's handle for each class, by class name.

@@ -11,11 +11,9 @@ pub(super) fn of(limiter: &Limiter, limit: &Limit, reserves_bound: impl Fn(&str)
     let unit = excess.quota.unit();
 
     let is_bound = limit.deployments.iter().flatten().all(|id| reserves_bound(id));
-    let other_cause = match limiter.with_ledger(|ledger, _| ledger.lost_pods()) {
-        LostPods::Keep => "",
-        LostPods::Reclaim => " With `lost_pods: reclaim`, a pod that was cut off can also cause it.",
-        LostPods::Failover => " With `lost_pods: failover`, a pod or site that was cut off can also cause it.",
-    };
+    let may_be_cut_off =
+        limiter.with_ledger(|ledger, _| ledger.fleet().attached && ledger.lost_pods() != LostPods::Keep);
+    let other_cause = if may_be_cut_off { " A pod or site that was cut off can also cause it." } else { "" };
     let resolve = if limiter.is_dry_run() {
         "To enforce the limit, restart the pods without QUOTUM_DRY_RUN.".to_owned()
     } else {

@@ -52,8 +52,8 @@ pub struct PodStatus {
     /// Limits that reject every request, because a window of over a minute began before the fleet did.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub closed: Vec<Trouble>,
-    /// Other limits with such a window of which a part cannot be used, or whose changed amount has to wait. With
-    /// `whole_limit`, it also has long buckets and sliding windows whose usage may be missing.
+    /// Other limits with such a window of which a part cannot be used, or whose changed amount has to wait. Where
+    /// the pods take over, it also has long buckets and sliding windows whose usage may be missing.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unusable: Vec<Trouble>,
     /// Settings that are valid, but probably not what was meant.

@@ -300,7 +300,9 @@ async fn upstream_pause_spreads_to_all_replicas() {
 #[tokio::test(start_paused = true)]
 async fn a_leaving_replica_hands_its_rights_over() {
     let mut fleet = fleet(2).await;
-    let (_left, cluster) = fleet.remove(0);
+    let (left, cluster) = fleet.remove(0);
+    // A replica hands over only a share that it has taken.
+    drop(left.handle("model").unwrap().try_acquire(Claim::tokens(10)).unwrap());
     within("the replica has left", cluster.leave()).await;
     within("a second leave returns", cluster.leave()).await;
     assert!(!cluster.stats().healthy);

@@ -199,6 +199,8 @@ impl Fleet {
         let policy = Policy { wait: Duration::from_millis(100), ..Policy::default() };
         let limiter = Limiter::builder().deployment_with("model", [quota], policy).clock(self.clock.clone());
         let limiter = limiter.build().unwrap();
+        // These tests require that no window exceeds its limit, even after a kill.
+        limiter.set_lost_pods(quotum::ledger::LostPods::Keep);
         let addr = socket.local_addr().unwrap();
         let config = ClusterConfig {
             listen: addr,

@@ -16,7 +16,7 @@ use quotum::cluster::fragment::{self, Kind};
 use quotum::cluster::frame::{Frames, KeyRing, MAX_DATAGRAM};
 use quotum::cluster::{Cluster, ClusterConfig, Datagrams, Net, Seeds};
 use quotum::ledger::{ReplicaId, Timestamp, WindowKind};
-use quotum::{Claim, Clock, Limiter, Preset, Quota};
+use quotum::{Claim, Clock, Limiter, Quota};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -142,7 +142,7 @@ impl Fleet {
         let addrs: Vec<SocketAddr> = (1..=pods).map(|pod| ([10, 0, 0, pod], 7946).into()).collect();
         let mut fleet = Self { net: net.clone(), pods: Vec::new(), accounts };
         for (number, addr) in addrs.iter().enumerate() {
-            let builder = Limiter::builder().preset(Preset::WholeLimit).clock(clock).seed(number as u64);
+            let builder = Limiter::builder().clock(clock).seed(number as u64);
             let names = (0..accounts).map(|account| account.to_string());
             let limiter =
                 names.fold(builder, |builder, name| builder.deployment(name, quotas.to_vec())).build().unwrap();

@@ -2,7 +2,7 @@
 
 use quotum::cluster::{ClusterConfig, Seeds};
 use quotum::layer::{Deployment, Route};
-use quotum::{Claim, Pod, Policy};
+use quotum::{Claim, Pod};
 
 use super::routes::{app, ask, builder};
 use crate::*;
@@ -18,17 +18,15 @@ async fn get(pod: &Pod, path: &str) -> String {
 }
 
 #[tokio::test(start_paused = true)]
-async fn request_waits_for_the_next_window_only_if_enabled_and_its_caller_is_charged_there() {
-    let policy = Policy { wait: Duration::from_secs(5), ..Policy::default() };
-    let limiter = builder().deployment_with("a", [Quota::requests(1).per_minute()], policy).build().unwrap();
+async fn request_waits_for_the_next_window_and_its_caller_is_charged_there() {
+    let limiter = builder().deployment("a", [Quota::requests(1).per_minute()]).build().unwrap();
     let users = limiter.callers("user", [Quota::requests(9).per_minute()]).unwrap();
     let (pod, user, deployment) =
         (alone(&limiter).await, users.caller(["a"]), Deployment::new(limiter.handle("a").unwrap()));
     let plain = app(pod.layer(OpenAiChat, deployment.clone()));
     assert_eq!(ask(&plain, "a").await, "a");
     tokio::time::advance(Duration::from_secs(27)).await;
-    assert!(ask(&plain, "a").await.contains("Rate limit reached"));
-    let patient = pod.layer(OpenAiChat, deployment.burst_wait(Duration::from_secs(50)));
+    let patient = pod.layer(OpenAiChat, deployment);
     assert_eq!(ask(&app(patient.route(move |_, _| Route::new().caller(&users, ["a"]))), "a").await, "a");
     assert_eq!(user.standings()[0].used, 1);
 }

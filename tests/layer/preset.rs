@@ -36,8 +36,8 @@ async fn never_exceed_reserves_bounds_unless_a_metering_is_written() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn whole_limit_reserves_a_callers_expected_usage() {
-    for (preset, expected) in [(None, 3), (Some(WholeLimit), 10), (Some(NeverExceed), 2)] {
+async fn default_reserves_a_callers_expected_usage() {
+    for (preset, expected) in [(None, 10), (Some(WholeLimit), 10), (Some(NeverExceed), 2)] {
         for has_pod in [false, true] {
             let policy = Policy { wait: Duration::ZERO, ..Policy::default() };
             let limiter =
@@ -62,9 +62,10 @@ async fn a_burst_waits_for_refunds_unless_a_policy_is_written() {
         let limiter = with(preset).build().unwrap();
         let pod = alone(&limiter).await;
         // This builder has no preset, so the running one applies.
-        let changed = builder().deployment("usual", quotas).deployment_with("written", quotas, Policy::default());
+        let quick = Policy { wait: Duration::from_millis(20), ..Policy::default() };
+        let changed = builder().deployment("usual", quotas).deployment_with("written", quotas, quick);
         let limiter = pod.reconfigure(changed).unwrap();
-        for (id, waits) in [("written", false), ("usual", preset.is_some())] {
+        for (id, waits) in [("written", false), ("usual", true)] {
             let handle = limiter.handle(id).unwrap();
             assert_eq!(handle.policy().wait, Duration::from_millis(if waits { 5_000 } else { 20 }));
             let limit =
@@ -86,14 +87,15 @@ async fn own_variables_override_the_argument_which_overrides_the_presets_variabl
     if std::env::var_os("IS_CHILD").is_none() {
         let mut child = std::process::Command::new(std::env::current_exe().unwrap());
         child.arg("own_variables_override_the_argument").env_clear().env("IS_CHILD", "1");
-        let output = child.env("QUOTUM_PRESET", "whole_limit").env("QUOTUM_ON_SILENCE", "fair_share").output().unwrap();
+        let output =
+            child.env("QUOTUM_PRESET", "never_exceed").env("QUOTUM_ON_SILENCE", "fair_share").output().unwrap();
         assert!(String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"), "{output:?}");
         return;
     }
     let from_env = || Builder::from_env().unwrap();
     for (builder, expected) in [
-        (from_env(), json!(["whole_limit", "failover", null])),
-        (from_env().preset(NeverExceed), json!(["never_exceed", "keep", ["on_silence: fair_share"]])),
+        (from_env().preset(WholeLimit), json!(["whole_limit", "failover", null])),
+        (from_env(), json!(["never_exceed", "keep", ["on_silence: fair_share"]])),
     ] {
         let pod = Pod::from_env(&builder.build().unwrap()).await.unwrap();
         let response = pod.router().oneshot(Request::get("/status").body(Body::empty()).unwrap()).await.unwrap();

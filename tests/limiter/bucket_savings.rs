@@ -182,7 +182,9 @@ fn run_alone(folder: &Folder, quotas: &[Quota], wanted: u64) -> u64 {
     let clock = ManualClock::default();
     clock.set(START);
     let builder = Limiter::builder().deployment(DEPLOYMENT, quotas.iter().copied());
-    let handle = builder.clock(clock).state_dir(&folder.0).build().unwrap().handle(DEPLOYMENT).unwrap();
+    let limiter = builder.clock(clock).state_dir(&folder.0).build().unwrap();
+    limiter.set_lost_pods(quotum::ledger::LostPods::Keep);
+    let handle = limiter.handle(DEPLOYMENT).unwrap();
     (0..wanted).filter(|_| handle.try_acquire(Claim::tokens(1)).map(|permit| permit.settle(1)).is_ok()).count() as u64
 }
 

@@ -266,6 +266,7 @@ fn single_pod_restart_keeps_the_day_and_the_minute() {
     let run_process = |at_ms: u64| {
         clock.set(at_ms);
         let limiter = Limiter::builder().clock(clock.clone()).state_dir(&folder.0).build().unwrap();
+        limiter.set_lost_pods(quotum::ledger::LostPods::Keep);
         let spend = |quota: Quota| {
             let alice = limiter.callers("key", [quota]).unwrap().caller(["alice"]);
             std::iter::from_fn(|| alice.try_acquire(Claim::tokens(1)).map(|mut it| it.start()).ok()).count() as u64

@@ -231,7 +231,9 @@ fn state_from_the_future_is_kept_and_status_gives_the_way_out() {
     let start_at = |ms: u64| {
         clock.set(ms);
         let builder = Limiter::builder().deployment("gpt", [quota()]).state_dir(&folder);
-        builder.clock(clock.clone()).build().expect("a valid configuration")
+        let limiter = builder.clock(clock.clone()).build().expect("a valid configuration");
+        limiter.set_lost_pods(quotum::ledger::LostPods::Keep);
+        limiter
     };
     let admits = |limiter: &Limiter| limiter.handle("gpt").expect("configured").try_acquire(Claim::tokens(1)).is_ok();
     assert!(admits(&start_at(START + 60 * MINUTE + 1_000)));

@@ -222,7 +222,7 @@ fn lone_request_at_a_spent_limit_does_not_wait_for_peers_that_have_nothing_in_fl
         (5, &[0, 1, 0, 2, 0, 3, 4], 12_000),
     ];
     for (pods, turns, limit) in cases {
-        let whole_limit = |fleet: &mut Fleet| fleet.preset = Some(Preset::WholeLimit);
+        let whole_limit = |fleet: &mut Fleet| fleet.preset = Preset::WholeLimit;
         let quota = Quota::tokens(limit).per_minute();
         let mut simulation = Simulation::with(pods, quota, Tokenizer::Bytes, |_| 40.0, whole_limit);
         let mut rng = Rng(limit);

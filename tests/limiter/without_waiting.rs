@@ -14,7 +14,7 @@ const STEP_MS: u64 = 10;
 
 fn started(quota: Quota, pods: usize) -> Fleet {
     let mut fleet = Fleet::new(quota, START - 10_000);
-    fleet.preset = Some(Preset::WholeLimit);
+    fleet.preset = Preset::WholeLimit;
     for slot in 0..pods {
         fleet.start(slot, Directory::Static, RosterSettings::default());
         fleet.list(slot, &Vec::from_iter((0..pods).map(address)));

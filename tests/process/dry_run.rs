@@ -172,7 +172,7 @@ fn switch_observes_every_limit_but_still_authenticates() {
 }
 
 #[test]
-fn check_config_reports_the_switch_and_suggests_a_preset() {
+fn check_config_reports_the_switch_and_the_preset() {
     let folder = Folder::new();
     folder.write("callers.yaml", &callers(""));
     folder.write("quotum.yaml", &config("unlimited: true").replace("STUB", "http://127.0.0.1:1/v1"));
@@ -180,12 +180,11 @@ fn check_config_reports_the_switch_and_suggests_a_preset() {
     for (variable, value, code, expected) in [
         ("QUOTUM_DRY_RUN", "1", 0, "This is a dry run"),
         ("QUOTUM_DRY_RUN", "maybe", 1, "QUOTUM_DRY_RUN: `maybe` is not a boolean"),
-        ("QUOTUM_DRY_RUN", "false", 0, "No preset is set"),
-        ("QUOTUM_PRESET", "whole_limit", 0, "runs with preset: whole_limit"),
+        ("QUOTUM_DRY_RUN", "false", 0, "runs with preset: whole_limit"),
+        ("QUOTUM_PRESET", "never_exceed", 0, "runs with preset: never_exceed"),
     ] {
         let (found, output) = combined_output(folder.quotum(&["check-config", "quotum.yaml"]).env(variable, value));
         assert!(found.min(1) == code && output.contains(expected), "{output}");
-        assert_eq!(output.contains("No preset is set"), code == 0 && variable != "QUOTUM_PRESET", "{output}");
     }
 }
 

@@ -6,10 +6,7 @@ const BODY: &str = r#"{"model": "gpt", "max_tokens": 900, "messages": [{"role": 
 
 /// Returns a config with one deployment of the model `gpt`, which has these further `settings`.
 fn config(upstream: &str, settings: &str) -> String {
-    format!(
-        "preset: whole_limit\n\
-         deployments: [{{ model: gpt, upstream: '{upstream}', {settings} }}]\n"
-    )
+    format!("deployments: [{{ model: gpt, upstream: '{upstream}', {settings} }}]\n")
 }
 
 /// Starts a pod in front of a stub, at this path of the stub. The stub is returned so that it keeps running.

@@ -63,7 +63,7 @@ fn caller_headers_and_rejections_report_fleet_wide_usage() {
 
 #[test]
 fn killed_pod_is_reported_and_replaced_while_the_others_serve() {
-    let mut fleet = Fleet::start(&[LIMIT; 3]);
+    let mut fleet = Fleet::start_with(&[LIMIT; 3], "gossip: { lost_pods: keep }\n");
     for pod in &fleet.pods {
         assert!(pod.serves());
     }
@@ -98,7 +98,7 @@ fn killed_pod_is_reported_and_replaced_while_the_others_serve() {
 
 #[test]
 fn killed_fleet_resumes_from_its_persisted_state() {
-    let mut fleet = Fleet::start_with(&[LIMIT; 3], "node: { state_dir: '{state}' }\n");
+    let mut fleet = Fleet::start_with(&[LIMIT; 3], "gossip: { lost_pods: keep }\nnode: { state_dir: '{state}' }\n");
     for (number, pod) in fleet.pods.iter().enumerate() {
         assert!((0..10 * (number + 1)).all(|_| pod.serves()));
     }

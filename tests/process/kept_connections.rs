@@ -7,7 +7,6 @@ use std::time::Duration;
 use crate::harness::{Folder, Pod, until};
 
 const CONFIG: &str = "
-preset: whole_limit
 proxy: { linger: 1h }
 rls: { listen: '127.0.0.1:0', http: '127.0.0.1:0' }
 deployments: [{ model: m, upstream: 'http://127.0.0.1:1/v1', limits: [{ unit: requests, amount: 9, window: 60s }] }]

@@ -45,12 +45,12 @@ fn a_killed_pods_share_is_reclaimed_and_shown() {
 }
 
 #[test]
-fn with_whole_limit_a_killed_pods_day_is_taken_over_and_shown() {
-    let limits = "[{ unit: requests, amount: 90, kind: day, at_once: true }]";
+fn by_default_a_killed_pods_day_is_taken_over_and_shown() {
+    let limits = "[{ unit: requests, amount: 90, kind: day }]";
     let deployment = format!("{{ id: a, model: m, upstream: 'http://127.0.0.1:1/v1', limits: {limits} }}");
     let mut fleet = Fleet::without_pods("");
     for number in 0..2 {
-        let config = format!("preset: whole_limit\ndeployments: [{deployment}]");
+        let config = format!("deployments: [{deployment}]");
         fleet.folder.write(&format!("pod-{number}.yaml"), &config);
     }
     fleet.start_pods(2);
@@ -68,18 +68,18 @@ fn with_whole_limit_a_killed_pods_day_is_taken_over_and_shown() {
 }
 
 #[test]
-fn by_default_a_killed_pod_keeps_its_share_and_the_advice_names_the_setting() {
-    let fleet = lose_a_pod("");
+fn with_keep_a_killed_pod_keeps_its_share_and_the_advice_names_the_setting() {
+    let fleet = lose_a_pod("lost_pods: keep");
     let pod = &fleet.pods[0];
     await_quota(pod, 2, 2);
     assert_eq!((pod.status()["reclaimed"].take(), pod.metric("quotum_pods_reclaimed")), (json!([]), 0.0));
     let shown = pod.printed_status();
-    assert!(shown.contains("gossip.lost_pods: reclaim") && shown.contains("runs with lost_pods: keep,"), "{shown}");
+    assert!(shown.contains("gossip.lost_pods: failover") && shown.contains("except lost_pods: keep"), "{shown}");
 }
 
 #[test]
 fn a_killed_pod_is_forgotten_by_its_name() {
-    let fleet = lose_a_pod("");
+    let fleet = lose_a_pod("lost_pods: keep");
     let pod = &fleet.pods[0];
     let shown = pod.printed_status();
     assert!(shown.contains("\n  To fix: if the pod is running, allow UDP between the pods.\n"), "{shown}");
@@ -95,7 +95,7 @@ fn check_config_states_the_promise_of_the_setting_in_effect() {
     let folder = Folder::new();
     let path = folder.write("quotum.yaml", &config("lost_pods: keep"));
     let (code, text) = combined_output(folder.quotum(&["check-config", &path]).env("QUOTUM_LOST_PODS", "reclaim"));
-    assert!(code == 0 && text.contains("spent twice (lost_pods: reclaim)"), "{text}");
+    assert!(code == 0 && text.contains("whole limit (lost_pods: reclaim)"), "{text}");
 }
 
 #[test]

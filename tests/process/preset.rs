@@ -32,6 +32,8 @@ fn check(folder: &Folder, config: &str, variables: &[(&str, &str)]) -> String {
 #[test]
 fn a_fleet_gossips_with_the_presets_values_unless_a_field_is_written() {
     for (top, expected) in [
+        ("", ["failover", "admit", "fair_share"]),
+        ("gossip: { first_window: wait }", ["keep", "wait", "fair_share"]),
         (WHOLE, ["failover", "admit", "fair_share"]),
         (NEVER, ["keep", "wait", "closed"]),
         ("preset: whole_limit\ngossip: { lost_pods: keep }", ["keep", "admit", "fair_share"]),
@@ -77,7 +79,7 @@ fn a_reload_keeps_the_running_preset() {
         pod.await_log("a changed");
         pod.await_log("only after a restart: preset");
         assert_eq!(reserves_bound(&pod), before == NEVER, "from {before:?} to {after:?}");
-        assert_eq!(pod.status()["preset"].as_str(), before.strip_prefix("preset: "));
+        assert_eq!(pod.status()["preset"], before.strip_prefix("preset: ").unwrap_or("whole_limit"));
     }
 }
 
@@ -87,7 +89,7 @@ fn overruns_follow_the_preset_whenever_the_callers_file_omits_them() {
     let rules = "callers: [{ each: team, limits: [{ unit: tokens, amount: 9000, window: 60s }] }]";
     let callers = format!("{rules}\nkeys: [{{ sha256: '{}', team: a }}]", "ab".repeat(32));
     folder.write("callers.yaml", &callers);
-    let config = native("preset: whole_limit\nproxy: { callers_file: callers.yaml }", "");
+    let config = native("proxy: { callers_file: callers.yaml }", "");
     assert!(check(&folder, &config, &[]).contains("(overruns: repay)"));
     let pod = Pod::start(&folder, &config, &[]);
     assert!(pod.printed_status().contains("runs with preset: whole_limit\n"));
@@ -100,17 +102,17 @@ fn overruns_follow_the_preset_whenever_the_callers_file_omits_them() {
 #[test]
 fn exceptions_are_shown_and_contradicting_variables_cause_warnings() {
     let (folder, config) =
-        (Folder::new(), native("preset: never_exceed\ngossip: { lost_pods: keep }", "reserve: bound"));
+        (Folder::new(), native("preset: whole_limit\ngossip: { lost_pods: failover }", "reserve: auto"));
     let variables =
-        [("QUOTUM_PRESET", "whole_limit"), ("QUOTUM_FIRST_WINDOW", "wait"), ("QUOTUM_ON_SILENCE", "fair_share")];
+        [("QUOTUM_PRESET", "never_exceed"), ("QUOTUM_FIRST_WINDOW", "admit"), ("QUOTUM_ON_SILENCE", "closed")];
     let checked = check(&folder, &config, &variables);
     let pod = Pod::start(&folder, &config, &variables);
     pod.await_log("ready to serve");
     for output in [checked, pod.printed_status() + &pod.log()] {
         for expected in [
-            "runs with preset: whole_limit, except lost_pods: keep, first_window: wait, reserve: bound (a)\n",
-            "`preset: never_exceed` has no effect, because QUOTUM_PRESET=whole_limit",
-            "QUOTUM_FIRST_WINDOW=wait overrides `first_window: admit` of the preset whole_limit",
+            "runs with preset: never_exceed, except lost_pods: failover, first_window: admit, reserve: auto (a)\n",
+            "`preset: whole_limit` has no effect, because QUOTUM_PRESET=never_exceed",
+            "QUOTUM_FIRST_WINDOW=admit overrides `first_window: wait` of the preset never_exceed",
         ] {
             assert!(output.contains(expected), "{expected} in {output}");
         }
@@ -132,10 +134,10 @@ fn never_exceed_warns_on_a_pod_without_seeds_and_state() {
 }
 
 #[test]
-fn envoys_service_takes_the_preset() {
+fn envoys_service_takes_over_by_default() {
     let folder = Folder::new();
     let config = "rls: { listen: '127.0.0.1:0', http: '127.0.0.1:0', rules: rules }";
-    let status = Pod::start(&folder, config, &[("QUOTUM_PRESET", "whole_limit")]).status();
+    let status = Pod::start(&folder, config, &[]).status();
     assert_eq!([&status["preset"], &status["lost_pods"]], ["whole_limit", "failover"]);
     assert!(status["preset_exceptions"].is_null(), "{status}");
 }

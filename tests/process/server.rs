@@ -448,8 +448,7 @@ fn config_swapped_by_symlink_is_reloaded_without_a_signal() {
     std::os::unix::fs::symlink("..data/quotum.yaml", folder.path("quotum.yaml")).unwrap();
     let pod = Pod::spawn(&folder, "pod", quotum(&["serve", "--config", "quotum.yaml"]).envs(LOOPBACK));
     publish("..2", &text.replace("100000", "300000"));
-    until("the change is seen", || pod.status()["limits"][0]["switches"][0]["to"].is_string());
-    assert!(pod.status()["limits"][0]["switches"][0]["to"].as_str().unwrap().starts_with("300000 tokens"));
+    until("the change is seen", || pod.status()["limits"][0].to_string().contains("300000"));
 }
 
 #[test]

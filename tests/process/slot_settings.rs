@@ -95,7 +95,7 @@ fn observe_mode_does_not_enforce_a_deployments_limit_but_does_enforce_a_callers(
 }
 
 #[test]
-fn litellms_own_setting_is_enforced_only_on_request() {
+fn litellms_own_setting_is_fleet_wide_only_on_request() {
     let file = |rest: &str| {
         format!(
             "model_list:\n  - model_name: m\n    model_info: {{ id: a, quotum: {{ wait: 0 }} }}\n    \
@@ -116,6 +116,38 @@ fn litellms_own_setting_is_enforced_only_on_request() {
     }
     reload(&pod, "quotum.yaml", &file("environment_variables: { QUOTUM_PARALLEL: fleet }"));
     assert_eq!(fill(&pod, "").len(), 2);
+}
+
+#[test]
+fn litellms_own_setting_holds_on_each_pod_and_for_all_names_of_a_model() {
+    let mut fleet = Fleet::without_pods("");
+    let entry = |name: &str, wait: &str| {
+        format!(
+            "  - model_name: {name}\n    model_info: {{ quotum: {{ wait: {wait} }} }}\n    \
+             litellm_params: {{ model: openai/m, api_base: 'STUB', api_key: k, max_parallel_requests: 2 }}\n"
+        )
+    };
+    let config =
+        |wait| format!("model_list:\n{}router_settings: {{ model_group_alias: {{ m: real }} }}", entry("real", wait));
+    for name in ["pod-0.yaml", "pod-1.yaml"] {
+        fleet.folder.write(name, &fleet.stub.expand(&config(if name == "pod-0.yaml" { "0" } else { "25" })));
+    }
+    fleet.start_pods(2);
+    let [rejecting, queueing] = &fleet.pods[..] else { unreachable!("there are two pods") };
+
+    let mut held = Vec::from_iter((0..2).map(|_| open(queueing, "").unwrap()));
+    let streams = fill(rejecting, "");
+    assert_eq!(streams.len(), 2);
+    let by_other_name =
+        rejecting.post_chat("", r#"{"model": "real", "messages": [{"role": "user", "content": "hi"}]}"#);
+    assert!(by_other_name.starts_with("HTTP/1.1 429"), "{by_other_name}");
+
+    std::thread::scope(|scope| {
+        let third = scope.spawn(|| open(queueing, ""));
+        until("the third request waits", || queueing.status()["limits"][0]["slots"]["waiting"] == 1);
+        held.pop();
+        assert!(third.join().unwrap().is_ok());
+    });
 }
 
 #[test]

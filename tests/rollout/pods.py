@@ -53,18 +53,19 @@ def free_address(host: str, kind: socket.SocketKind) -> str:
         return f"{host}:{probe.getsockname()[1]}"
 
 
+class Program(NamedTuple):
+    path: str
+    variables: dict[str, str]
+    takes_over: bool
+
+
 class Fleet:
-    def __init__(
-        self, folder: Path, deployments: list[dict[str, object]], callers: dict[str, object], has_preset: bool
-    ) -> None:
+    def __init__(self, folder: Path, deployments: list[dict[str, object]], callers: dict[str, object], network: str) -> None:
         self.folder = folder
-        # Whether the pods that start from now on have `preset: whole_limit`.
-        self.has_preset = has_preset
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
         # A line for each response that was neither a success nor a 429.
         self.errors: list[str] = []
         # Each listener has its own loopback address, so that no other test takes its port while its pod restarts.
-        network = "127.59" if has_preset else "127.58"
         self.proxies = [free_address(f"{network}.1.{pod + 1}", socket.SOCK_STREAM) for pod in PODS]
         self.admins = [free_address(f"{network}.2.{pod + 1}", socket.SOCK_STREAM) for pod in PODS]
         seeds = [free_address(f"{network}.3.{pod + 1}", socket.SOCK_DGRAM) for pod in PODS]
@@ -89,26 +90,25 @@ class Fleet:
     def clear_state(self, pod: int) -> None:
         shutil.rmtree(self.folder / f"state-{pod}")
 
-    def launch(self, pod: int, binary: str) -> None:
-        environment = {"QUOTUM_PRESET": "whole_limit"} if self.has_preset else {}
+    def launch(self, pod: int, program: Program) -> None:
         with open(self.folder / f"{pod}.log", "a") as log:
-            command = [binary, "serve", "--config", str(self.folder / f"{pod}.yaml")]
-            self.processes[pod] = subprocess.Popen(command, env=environment, stdout=log, stderr=log)
+            command = [program.path, "serve", "--config", str(self.folder / f"{pod}.yaml")]
+            self.processes[pod] = subprocess.Popen(command, env=program.variables, stdout=log, stderr=log)
 
-    def start(self, pods: list[int], binary: str) -> None:
-        """Starts these pods with this binary, and waits until they are ready."""
+    def start(self, pods: list[int], program: Program) -> None:
+        """Starts these pods with this program, and waits until they are ready."""
         for pod in pods:
-            self.launch(pod, binary)
+            self.launch(pod, program)
         until("the pods are ready", lambda: all(map(self.is_ready, pods)))
 
-    def replace_in_quick_succession(self, first: int, second: int, binary: str) -> None:
+    def replace_in_quick_succession(self, first: int, second: int, program: Program) -> None:
         """Stops the second pod as soon as the replacement of the first one gossips, so that they have hardly met."""
         self.stop([first])
-        self.launch(first, binary)
+        self.launch(first, program)
         until("the new pod has heard a peer", lambda: self.count(first, "quotum_gossip_received_total") > 0)
 
         self.stop([second])
-        self.launch(second, binary)
+        self.launch(second, program)
         until("the pods are ready", lambda: self.is_ready(first) and self.is_ready(second))
 
     def count(self, pod: int, series: str) -> float:

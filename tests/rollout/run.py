@@ -4,11 +4,11 @@
 Usage: tests/rollout/run.py RELEASED_QUOTUM CURRENT_QUOTUM [whole_limit]
 
 The pods are replaced one at a time, and then all at once, so that only their state directories carry the usage. No limit may
-ever be exceeded, and every limit must be usable after each step. The only exception is that of docs/failures.md: with the
-preset, callers can spend the current minute again after all pods have restarted. At the end, every pod must report exactly the
-upstream's totals for a budget and a caller's day that are never used up.
+ever be exceeded, and every limit must be usable after each step. The only exception is that of docs/failures.md: where pods
+take over, callers can spend the current minute again after all pods have restarted. At the end, every pod must report exactly
+the upstream's totals for a budget and a caller's day that are never used up.
 
-With `whole_limit`, all pods have that preset. Otherwise only a last step adds it.
+The current pods have the default settings. With `whole_limit`, the released pods have that preset, and otherwise none.
 """
 
 import hashlib
@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from pods import GATEWAY_KEY, PODS, Fleet, until
+from pods import GATEWAY_KEY, PODS, Fleet, Program, until
 from upstream import (
     LATE,
     LATE_SECONDS,
@@ -117,7 +117,7 @@ def accounts(limit: Limit, steps: int) -> list[str]:
 
 
 class Rollout:
-    def __init__(self, folder: Path, has_preset: bool) -> None:
+    def __init__(self, folder: Path, network: str) -> None:
         self.upstream, self.steps, self.stopped = Upstream(), 0, threading.Event()
         # The (account, pod) pairs with a rejection since the latest step.
         self.rejected: set[tuple[str, int]] = set()
@@ -133,7 +133,7 @@ class Rollout:
         deployments.append({"model": LATE, "limits": [BUCKET], **common})
         deployments.append({"model": COUNTED, "id": COUNTED, "limits": [{**BUDGET, "amount": 1_000}], **common})
         rules.append({"each": "user", "only": [COUNTED], "limits": [{**DAILY, "amount": 100_000}]})
-        self.fleet = Fleet(folder, deployments, {"callers": rules, "keys": [key]}, has_preset)
+        self.fleet = Fleet(folder, deployments, {"callers": rules, "keys": [key]}, network)
 
     def client(self, limit: Limit, pod: int) -> None:
         """Keeps sending to one pod. Every second request is for the limit's newest account."""
@@ -163,17 +163,17 @@ class Rollout:
                     break
         return bool(self.upstream.of(bucket.name, since))
 
-    def step(self, title: str, pods: list[int], binary: str, min_seconds: float = 0, has_state: bool = True) -> None:
+    def step(self, title: str, pods: list[int], program: Program, min_seconds: float = 0, has_state: bool = True) -> None:
         self.fleet.stop(pods)
         for pod in [] if has_state else pods:
             self.fleet.clear_state(pod)
-        if self.fleet.has_preset and len(pods) == len(PODS):
+        if program.takes_over and len(pods) == len(PODS):
             self.new_minutes.append(time.time())
-        self.fleet.start(pods, binary)
+        self.fleet.start(pods, program)
         self.check_step(title, is_full_restart=len(pods) == len(PODS), min_seconds=min_seconds)
 
-    def quick_step(self, title: str, binary: str, min_seconds: float = 0) -> None:
-        self.fleet.replace_in_quick_succession(1, 2, binary)
+    def quick_step(self, title: str, program: Program, min_seconds: float = 0) -> None:
+        self.fleet.replace_in_quick_succession(1, 2, program)
         self.check_step(title, is_full_restart=False, min_seconds=min_seconds)
 
     def check_step(self, title: str, is_full_restart: bool, min_seconds: float) -> None:
@@ -251,29 +251,23 @@ class Rollout:
             finally:
                 print(self.totals, flush=True)
 
-    def run(self, released: str, current: str) -> None:
+    def run(self, released: Program, current: Program) -> None:
         self.step("three released pods start", list(PODS), released)
         self.counter.start()
-        has_preset = self.fleet.has_preset
-        takeover_seconds = TAKEOVER_SECONDS if has_preset else 0
-        if has_preset:
-            # No running pod has then seen the day's usage.
-            self.step("all released pods restart", list(PODS), released)
+        # No running pod has then seen the day's usage.
+        self.step("all released pods restart", list(PODS), released)
 
         # A pod without state, as in a Deployment, has no record of its own that the day was used.
         self.step("pod 0 is upgraded without its state", [0], current, has_state=False)
         self.check_late_overrun()
-        self.quick_step("pod 2 stops right after pod 1 is upgraded, and is upgraded too", current, takeover_seconds)
+        self.quick_step("pod 2 stops right after pod 1 is upgraded, and is upgraded too", current, TAKEOVER_SECONDS)
         for pod in PODS:
             self.step(f"pod {pod} is rolled back without its state", [pod], released, has_state=False)
         self.quick_step("pods 1 and 2 are upgraded in quick succession", current)
         self.quick_step("pods 1 and 2 are rolled back in quick succession", released)
 
-        self.step("all pods are upgraded at once", list(PODS), current, takeover_seconds)
+        self.step("all pods are upgraded at once", list(PODS), current, TAKEOVER_SECONDS)
         self.step("all pods are rolled back at once", list(PODS), released)
-        if not has_preset:
-            self.fleet.has_preset = True
-            self.step("all pods are upgraded and get the preset", list(PODS), current, TAKEOVER_SECONDS)
 
         for bucket in IDLE_BUCKETS:
             until(f"{bucket.name} is refilled", partial(self.empty, bucket))
@@ -289,10 +283,14 @@ class Rollout:
 def main(arguments: list[str]) -> None:
     if len(arguments) < 2 or arguments[2:] not in ([], ["whole_limit"]):
         sys.exit(__doc__)
+    has_preset = "whole_limit" in arguments[2:]
+    released = Program(arguments[0], {"QUOTUM_PRESET": "whole_limit"} if has_preset else {}, takes_over=has_preset)
+    current = Program(arguments[1], {}, takes_over=True)
+
     with tempfile.TemporaryDirectory() as folder:
-        rollout = Rollout(Path(folder), has_preset="whole_limit" in arguments[2:])
+        rollout = Rollout(Path(folder), network="127.59" if has_preset else "127.58")
         try:
-            rollout.run(*arguments[:2])
+            rollout.run(released, current)
         except AssertionError as error:
             sys.exit(f"{rollout.fleet.logs()}\nFAILED: {error}")
         finally:

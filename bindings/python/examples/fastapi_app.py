@@ -25,7 +25,7 @@ MAX_OUTPUT_TOKENS = 300
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncIterator[None]:
     # Runs in each worker. join() makes them share the limit.
-    limiter = Limiter({MODEL: {"tpm": 10_000}}, preset="whole_limit")
+    limiter = Limiter({MODEL: {"tpm": 10_000}})
     limiter.join()
     async with limiter:  # on exit, transfers unused quota to the other pods
         app.state.limiter = limiter

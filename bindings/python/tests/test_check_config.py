@@ -60,7 +60,6 @@ def test_a_valid_file_passes_without_its_keys(check, encoding):
     code, output = check(f"model_list:\n{entries}", encoding)
     assert code == 0
     assert "Deployments with limits: 1." in output
-    assert "No preset is set" in output
 
 
 def test_values_that_litellm_converts_pass(check):

@@ -21,7 +21,7 @@ def test_no_limit_rejects(monkeypatch, joins):
     monkeypatch.setenv("QUOTUM_NODE", uuid.uuid4().hex)
     monkeypatch.setenv("QUOTUM_ADMIN_LISTEN", f"127.0.0.1:{port}")
 
-    with Limiter({"m": {"tpm": 10}}, preset="whole_limit") as limiter:
+    with Limiter({"m": {"tpm": 10}}) as limiter:
         user = limiter.callers("user", [Quota("tokens", 10, YEAR), {"max_parallel_requests": 1}]).caller("alice")
         if joins:
             limiter.join()

@@ -3,7 +3,6 @@
 //! Invariant: a process registers its address before its first lookup, and a leaving process runs until it has
 //! transferred its quota to its peers or its drain time is over.
 
-
 use quotum::ledger::{Directory, Endpoint, FirstWindow, Ledger, LostPods, OnSilence, ReplicaId, RosterSettings};
 use quotum::{Limiter, Timestamp};
 

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a process's state is lost when it dies, but what clients and the upstream observed is kept.
 
-use std::collections::{BTreeMap};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::future::Future;
 use std::net::SocketAddr;

@@ -17,7 +17,6 @@ use axum::http::{Request, StatusCode};
 use clap::Parser;
 use quotum::cluster::Seeds;
 use quotum::config::{self, Config, Flags, Listen};
-use quotum::ledger::FirstWindow;
 use quotum::{Limiter, server};
 use serde_json::{Value, json};
 use tower::ServiceExt;
@@ -209,9 +208,8 @@ fn value_of(entry: &Value) -> String {
     entry["value"].as_str().or_else(from_kubelet).unwrap_or_else(|| panic!("{entry}")).to_owned()
 }
 
-/// Checks the two settings that keep a restarted fleet from spending a window twice.
+/// Checks the volume that keeps a restarted pod from spending a window twice.
 fn assert_survives_restarts(config: &Config, container: &Value, volumes: &Value) {
-    assert_eq!(config.gossip.first_window, FirstWindow::Wait);
     let state_dir = config.state_dir.as_ref().expect("a state directory").to_str().unwrap();
     let mount = container["volumeMounts"].as_array().unwrap().iter().find(|mount| mount["mountPath"] == state_dir);
     let mount = mount.expect("a volume at the state directory");
@@ -464,6 +462,11 @@ fn embedded_example_sets_only_known_variables() {
     let asked = RefCell::new(BTreeSet::new());
     let variable = |name: &str| {
         asked.borrow_mut().insert(name.to_owned());
+        let of_kubernetes =
+            [("KUBERNETES_SERVICE_HOST", "127.0.0.1"), ("KUBERNETES_SERVICE_PORT", "1"), ("QUOTUM_NAMESPACE", "llm")];
+        if let Some((_, value)) = of_kubernetes.iter().find(|(known, _)| *known == name) {
+            return Some((*value).to_owned());
+        }
         let value = env.get(name)?.as_str()?;
         Some(if name == "QUOTUM_GOSSIP_KEY_FILE" { key.to_str()?.to_owned() } else { value.to_owned() })
     };
@@ -483,7 +486,10 @@ fn embedded_example_sets_only_known_variables() {
     assert_eq!(config.gossip.advertise.unwrap().port(), port);
     assert_eq!(container["ports"][0]["containerPort"], port);
     let kinds: BTreeSet<&str> = manifests.objects.iter().map(|object| object["kind"].as_str().unwrap()).collect();
-    assert_eq!(kinds, ["ConfigMap", "NetworkPolicy", "Secret", "Service"].into());
+    assert_eq!(
+        kinds,
+        ["ConfigMap", "NetworkPolicy", "Role", "RoleBinding", "Secret", "Service", "ServiceAccount"].into()
+    );
 }
 
 #[test]

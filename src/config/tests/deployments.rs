@@ -200,8 +200,8 @@ fn window_kinds_are_parsed_in_both_forms() {
         ("window: 60s, kind: bucket, burst: 50", quota.bucket(50)),
         ("window: 60s, kind: bucket", quota.bucket(100)),
         ("window: 60s, kind: { bucket: {} }", quota.bucket(100)),
-        ("kind: day", Quota::tokens(100).per_day(Zone::UTC)),
-        ("window: 1d, kind: { day: { time_zone: Europe/Berlin } }", Quota::tokens(100).per_day(berlin)),
+        ("kind: day", Quota::tokens(100).per_day(Zone::UTC).at_once()),
+        ("window: 1d, kind: { day: { time_zone: Europe/Berlin } }, at_once: false", Quota::tokens(100).per_day(berlin)),
         ("kind: day, time_zone: Europe/Berlin, at_once: true", Quota::tokens(100).per_day(berlin).at_once()),
     ] {
         let config = read(&one_deployment("").replace("window: 60s", written)).expect(written);
@@ -229,6 +229,33 @@ fn invalid_window_kind_gives_field_and_reason() {
         assert!(message.contains(field) && message.contains(why), "{written}: {message}");
         assert_eq!(message.lines().count(), 1, "{written}: {message}");
     }
+}
+
+#[test]
+fn long_windows_are_released_at_once_only_where_pods_take_over() {
+    let is_at_once = |top: &str, window: &str, flags: &Flags| {
+        let text = format!("{top}\n{}", one_deployment("").replace("window: 60s", window));
+        parse(&text, "q.yaml", &|_| None, flags).unwrap().deployments[0].quotas[0].is_at_once()
+    };
+    for (top, expected) in [
+        ("", true),
+        ("gossip: { lost_pods: reclaim }", true),
+        ("gossip: { lost_pods: keep }", false),
+        ("gossip: { first_window: wait }", false),
+        ("preset: never_exceed", false),
+    ] {
+        assert_eq!(is_at_once(top, "window: 1h", &Flags::default()), expected, "{top}");
+    }
+
+    // The flag is part of a limit's identity, so a window without gradual release must not get it.
+    for window in ["window: 60s", "window: 19m", "window: 1h, kind: sliding", "window: 1h, kind: bucket"] {
+        assert!(!is_at_once("", window, &Flags::default()), "{window}");
+    }
+
+    // A reload does not change `lost_pods`.
+    let running =
+        crate::config::Running { preset: crate::Preset::WholeLimit, lost_pods: crate::ledger::LostPods::Keep };
+    assert!(!is_at_once("", "window: 1h", &Flags { running: Some(running), ..Flags::default() }));
 }
 
 #[test]

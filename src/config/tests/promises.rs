@@ -102,14 +102,12 @@ fn wait_is_the_longest_of_any_deployment() {
 #[test]
 fn failures_follow_the_gossip_settings() {
     let with = |settings| config(&format!("gossip: {{ {settings} }}"), &[TOKENS, BUDGET]);
-    let mut sites = with("lost_pods: failover");
-    sites.gossip.seeds = Seeds::parse(&["east:7946", "west:7946"]).unwrap();
     assert_distinct(&[
-        (with(""), "share stays unused until it returns"),
-        (with("lost_pods: reclaim, absent_for: 7m"), "slots follows after 7 min"),
-        (with("lost_pods: failover"), "slots stays unused"),
+        (with("lost_pods: keep"), "share stays unused until it returns"),
+        (with("first_window: wait"), "share stays unused until it returns"),
+        (with("lost_pods: reclaim, absent_for: 7m"), "over a minute follows after 7 min"),
+        (with(""), "over a minute stays unused"),
     ]);
-    assert_distinct(&[(sites, "each site that is left"), (with("lost_pods: failover"), "a majority of the pods")]);
     assert_distinct(&[
         (with(""), "takes a share after 30 s"),
         (with("patience: 45s"), "takes a share after 45 s"),
@@ -151,14 +149,17 @@ fn only_reclaim_with_a_budget_gets_the_warning() {
 
 #[test]
 fn each_value_of_overruns_has_its_promise() {
-    let repaying = |deployment: &str, limit| {
+    let with = |overruns: &str, deployment: &str, limit| {
         let mut config = with_callers(config("", &[deployment]), limit);
-        let file = crate::config::read_callers("callers.yaml".as_ref(), b"overruns: repay\nkeys: []").unwrap();
-        config.proxy.callers.overruns = file.overruns;
+        let text = format!("overruns: {overruns}\nkeys: []");
+        config.proxy.callers.overruns =
+            crate::config::read_callers("callers.yaml".as_ref(), text.as_bytes()).unwrap().overruns;
         config
     };
+    let repaying = |deployment: &str, limit| with("repay", deployment, limit);
     assert_distinct(&[
-        (with_callers(config("", &[TOKENS]), TOKENS), "(overruns: prevent)"),
+        (with("prevent", TOKENS, TOKENS), "(overruns: prevent)"),
+        (with_callers(config("", &[TOKENS]), TOKENS), "repays that from its next windows"),
         (repaying(TOKENS, TOKENS), "repays that from its next windows"),
         (repaying(&format!("{TOKENS}, reserve: bound"), TOKENS), "no effect, because every deployment"),
         (repaying(TOKENS, "limits: [{ unit: tokens, amount: 9000, window: 1h }]"), "because none limits tokens"),
@@ -169,8 +170,8 @@ fn each_value_of_overruns_has_its_promise() {
 fn cost_of_a_lost_pod_is_stated_for_a_day() {
     let day = ["limits: [{ unit: requests, amount: 1000, kind: day }]"];
     assert_distinct(&[
-        (config("", &day), "takes its unspent part"),
-        (config("gossip: { lost_pods: failover }", &day), "are recounted"),
+        (config("gossip: { lost_pods: keep }", &day), "takes its unspent part"),
+        (config("", &day), "is taken over within seconds"),
     ]);
-    assert!(!promised(&config("", &[TOKENS])).contains("takes its unspent part"));
+    assert!(!promised(&config("gossip: { lost_pods: keep }", &[TOKENS])).contains("takes its unspent part"));
 }

@@ -131,9 +131,11 @@ fn litellms_own_settings_are_fleet_wide_only_on_request() {
     let text = litellm(&entries, ROUTER);
     let config = read(&text).unwrap();
     assert_eq!(limits(&config), [Some(2), None, None, None, None]);
+    let per_pod = config.deployments.iter().map(|deployment| Some(deployment.pod_slots.as_ref()?.limit));
+    assert_eq!(Vec::from_iter(per_pod), [None, Some(3), Some(5), Some(5), None]);
     let remarks = config.remarks.concat();
     for part in [
-        "litellm_params.max_parallel_requests (m1, m2) and router_settings.default_max_parallel_requests (m3) are counted on each pod",
+        "litellm_params.max_parallel_requests (m1) and router_settings.default_max_parallel_requests (m2, m3) are counted on each pod",
         "set QUOTUM_PARALLEL=fleet, or set model_info.quotum.max_parallel_requests",
         "divided by the number of pods",
         "models without a limit (set tpm or rpm): m1, m2, m4",

@@ -7,8 +7,7 @@ use std::fmt;
 
 use super::accounting::Counting;
 use super::profile::Profile;
-use crate::layer::estimate::meter::TOKENS;
-use crate::{Portion, Quota};
+use crate::{Portion, Quota, Unit};
 
 /// The settings about counting that a deployment writes itself. They take precedence over what is inferred.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -48,7 +47,7 @@ impl Inferred {
         // Counting all of `max_tokens` rejects requests that fit if the limit is the user's own cap, so users choose that.
         let profile = Profile::at_host(host).filter(|profile| !profile.counting.keeps_unused_output())?;
 
-        let limits_tokens = |quota: Quota| TOKENS.contains(&quota.unit()) && quota.amount() < Quota::MAX_AMOUNT;
+        let limits_tokens = |quota: Quota| quota.unit() != Unit::Requests && quota.amount() < Quota::MAX_AMOUNT;
         if !quotas.into_iter().any(limits_tokens) {
             return None;
         }

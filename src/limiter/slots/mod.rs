@@ -8,5 +8,4 @@ mod registry;
 pub use self::acquire::{AcquireSlot, Slot};
 pub use self::error::{MAX_PARALLEL_REQUESTS, SlotDenied, SlotReason, SlotsError};
 pub use self::handles::{CallerSlots, Slots};
-pub(super) use self::registry::SlotLimit;
 pub use self::registry::SlotStatus;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::error::{MAX_PARALLEL_REQUESTS, SlotDenied};
 use crate::ledger::{LimitId, Mode, SlotScope, Timestamp};
+use crate::limiter::builder::ValidDeployment;
 use crate::limiter::shared::{CallerSlotLimit, Core, Handle, Inner, Limiter, SlotRecord};
 use crate::protocols::slots::{Key, Limit};
 
@@ -34,15 +35,6 @@ pub struct SlotStatus {
     pub unreachable: u64,
     /// The requests that this replica has rejected since it started.
     pub rejected: u64,
-}
-
-/// A deployment's limit on requests in flight.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::limiter) struct SlotLimit {
-    /// Deployments with the same name share the slots.
-    pub(in crate::limiter) name: Arc<str>,
-    pub(in crate::limiter) slots: u32,
-    pub(in crate::limiter) scope: SlotScope,
 }
 
 impl Limiter {
@@ -147,32 +139,35 @@ fn limit_of(slots: Option<u32>, mode: Mode) -> Limit {
 }
 
 impl Core {
-    /// Installs the limits of all deployments, each given as its slots and its mode.
-    pub(in crate::limiter) fn configure_slots<'a>(
+    /// Installs the limits of all deployments.
+    pub(in crate::limiter) fn configure_slots(
         &mut self,
-        limits: impl Iterator<Item = (Option<&'a SlotLimit>, Mode)> + Clone,
+        deployments: &BTreeMap<String, ValidDeployment>,
         now: Timestamp,
     ) {
         for scope in [SlotScope::Fleet, SlotScope::Pod] {
-            // Limits that this call removes are still listed, so that the protocol stops enforcing them.
-            let known = self.slot_limits.iter().filter(|(_, record)| record.scope == scope);
-            let earlier = known.map(|((_, name), _)| (&**name, limit_of(None, Mode::Strict)));
-            let current = limits.clone().filter_map(|(slots, mode)| {
-                let limit = slots.filter(|limit| limit.scope == scope)?;
-                Some((&*limit.name, limit_of(Some(limit.slots), mode)))
+            let key = |name: &str| Key { limit: LimitId::of(name).bits(), caller: 0 };
+            let limits = deployments.values().filter_map(|valid| {
+                let limit = valid.slots.as_ref().filter(|limit| limit.scope == scope)?;
+                Some((key(&limit.name), limit_of(Some(limit.slots), valid.policy.mode)))
             });
-
-            let key = |name| Key { limit: LimitId::of(name).bits(), caller: 0 };
-            let all: BTreeMap<Key, Limit> = earlier.chain(current).map(|(name, limit)| (key(name), limit)).collect();
-            if !all.is_empty() {
-                self.ledger.use_slots_of(scope, now).configure(&all, now);
+            let had_limits = self.slot_limits.values().any(|record| record.scope == scope);
+            if !had_limits && limits.clone().next().is_none() {
+                continue;
             }
+
+            // Deployments without such a limit are listed too, so that the protocol stops enforcing an earlier one.
+            let unlimited = deployments.iter().map(|(id, valid)| {
+                let name = if scope == SlotScope::Fleet { &valid.limit } else { id };
+                (key(name), limit_of(None, valid.policy.mode))
+            });
+            self.ledger.use_slots_of(scope, now).configure(&unlimited.chain(limits).collect(), now);
         }
 
         for record in self.slot_limits.values_mut() {
             record.configured = None;
         }
-        for limit in limits.filter_map(|(slots, _)| slots) {
+        for limit in deployments.values().filter_map(|valid| valid.slots.as_ref()) {
             let record = self.slot_limits.entry((false, Arc::clone(&limit.name))).or_default();
             record.configured = Some(limit.slots);
             record.scope = limit.scope;

@@ -69,7 +69,9 @@ fn a_rollout_does_not_count_usage_twice_against_a_lower_amount() {
         pods.apply(&day(3_000), Method::Rollout);
         pods.apply(&day(900), Method::Restart);
         let left = pods.drain(1);
-        assert!((600..603).contains(&left), "{left} with {lost_pods:?}");
+        // A takeover leaves a gap of under 1% of the amount.
+        let least = if lost_pods == quotum::ledger::LostPods::Keep { 600 } else { 600 - 8 };
+        assert!((least..603).contains(&left), "{left} with {lost_pods:?}");
     }
 }
 

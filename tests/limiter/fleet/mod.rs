@@ -138,8 +138,9 @@ pub struct Fleet {
     /// A second quota of the same deployment.
     pub second_quota: Option<Quota>,
     pub policy: Policy,
-    /// The preset of newly started pods.
-    pub preset: Option<Preset>,
+    /// The preset of newly started pods, whose gossip settings the test gives. With `NeverExceed`, they take over and
+    /// store usage only if the test sets `lost_pods`.
+    pub preset: Preset,
     /// The deployment that newly started pods are configured with.
     pub deployment: &'static str,
     /// The deployment's caller classes and their weights.
@@ -161,14 +162,14 @@ pub struct Fleet {
 
 impl Fleet {
     pub fn new(quota: Quota, start_ms: u64) -> Self {
-        let policy = Policy { edge: Duration::ZERO, ..Policy::default() };
+        let policy = Policy { edge: Duration::ZERO, wait: Duration::from_millis(20), ..Policy::default() };
         Self {
             now_ms: start_ms,
             pods: Vec::new(),
             quota,
             second_quota: None,
             policy,
-            preset: None,
+            preset: Preset::NeverExceed,
             deployment: DEPLOYMENT,
             classes: Vec::new(),
             guarantees: Vec::new(),
@@ -221,7 +222,7 @@ impl Fleet {
             builder.guarantee(self.deployment, *class, *percent)
         };
         let builder = self.guarantees.iter().fold(builder, guarantee);
-        let builder = self.preset.into_iter().fold(builder, quotum::Builder::preset);
+        let builder = builder.preset(self.preset);
         let builder = match &self.state {
             Some(folder) => builder.state_dir(folder.join(slot.to_string())),
             None => builder,

@@ -45,6 +45,7 @@ fn a_pod_of_another_name_at_a_dead_pods_address_makes_it_absent() {
     let successor = fleet.start(0, Directory::Name, settings());
     let pod = &mut fleet.pods[successor];
     pod.limiter = Limiter::builder().deployment(DEPLOYMENT, [quota()]).clock(pod.clock.clone()).build().unwrap();
+    pod.limiter.set_lost_pods(quotum::ledger::LostPods::Keep);
     pod.handle = pod.limiter.handle(DEPLOYMENT).unwrap();
     pod.id = ReplicaId::new(Timestamp::from_unix_ms(fleet.now_ms), 1);
     let slot = Endpoint { node: "another-name".into(), addr: address(0), exclusive: true };

@@ -109,7 +109,7 @@ fn restarted_pods_count_a_dead_pod_once_and_forget_it_once() {
     pods.run(6);
     assert_eq!(pods.next_shares(), LIMIT * 2 / 3);
     let advice = &pods.fleet.pods[1].limiter.status().silent[0].resolve;
-    assert!(advice.contains("gossip.lost_pods: reclaim"), "{advice}");
+    assert!(advice.contains("gossip.lost_pods: failover"), "{advice}");
 
     pods.fleet.pods[1].limiter.forget(&pods.fleet.pods[2].id.to_string()).unwrap();
     pods.run(6);
@@ -145,7 +145,7 @@ fn dead_pods_share_is_reclaimed_only_in_windows_that_it_cannot_have_spent() {
 }
 
 #[test]
-fn returned_pod_spends_its_reclaimed_share_but_does_not_lend_or_hand_it_off() {
+fn returned_pod_drops_its_reclaimed_share() {
     for leaves in [false, true] {
         let mut pods = Pods::new(LostPods::Reclaim, short(), 3);
         pods.cut_off(2);
@@ -158,7 +158,7 @@ fn returned_pod_spends_its_reclaimed_share_but_does_not_lend_or_hand_it_off() {
             assert!(pods.fleet.pods[2].limiter.with_ledger(|ledger, now| ledger.has_left(now)));
         }
         let by_others = pods.fleet.pods[1].drain(100) + pods.spend(0);
-        assert_eq!([by_others, pods.spend(2)], [LIMIT, if leaves { 0 } else { LIMIT / 3 }]);
+        assert_eq!([by_others, pods.spend(2)], [LIMIT, 0]);
         assert_eq!(pods.next_shares(), LIMIT);
     }
 }
@@ -174,22 +174,6 @@ fn returned_pod_lends_no_reclaimed_refills_of_a_bucket() {
         pods.fleet.pods[1].drain(100) + pods.spend(0)
     });
     assert!(levels[0] > LIMIT / 2 && levels[1].abs_diff(levels[0]) <= 100, "{levels:?}");
-}
-
-#[test]
-fn returned_pod_lends_the_releases_of_a_day_that_were_not_reclaimed() {
-    let day = Quota::tokens(57_600).per_day(Zone::UTC);
-    let spent = [false, true].map(|is_cut| {
-        let mut pods = Pods::new(LostPods::Reclaim, day, 3);
-        pods.fleet.pass(580_000); // A release is due every ten minutes.
-        pods.run(4);
-        is_cut.then(|| pods.cut_off(2));
-        pods.run(20);
-        pods.fleet.cut.clear();
-        pods.run(1);
-        [pods.spend(0), pods.spend(2)]
-    });
-    assert_eq!(spent[1], [spent[0][0], 0]);
 }
 
 #[test]
@@ -231,11 +215,9 @@ fn long_windows_and_slots_follow_after_absent_for_also_across_a_restart() {
 
 #[test]
 fn fleet_without_usage_waits_for_every_address_before_it_admits_in_long_windows() {
-    let mut pods = Pods::new(LostPods::Reclaim, short(), 2);
+    let mut pods = Pods::new(LostPods::Keep, short(), 2);
     pods.define(daily());
-    pods.run(10);
-    assert_eq!(pods.next_shares(), LIMIT);
-    pods.run(40);
+    pods.run(60);
     assert_eq!(pods.spend_as(0, daily(), 0), 0);
     let advice = format!("{:?}", pods.fleet.pods[0].limiter.status().blocked);
     assert!(advice.contains(&format!("quotum forget {}", address(2))), "{advice}");

@@ -3,11 +3,11 @@
 mod absence;
 mod closed;
 mod crashes;
+mod days;
 mod declared_dead;
 mod joining;
 mod leaving;
 mod lost_pods;
-mod recount;
 mod rollout;
 mod sites;
 mod takeover;

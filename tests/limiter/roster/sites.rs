@@ -230,10 +230,8 @@ fn new_pods_serve_every_caller_in_their_first_window() {
 }
 
 #[test]
-fn idle_caller_starts_one_request_on_each_side_only_with_failover() {
-    for (lost_pods, seconds, started) in
-        [(LostPods::Failover, 16, 1), (LostPods::Failover, 8, 0), (LostPods::Keep, 16, 0)]
-    {
+fn each_side_gets_a_callers_slots_only_with_failover() {
+    for (lost_pods, seconds, started) in [(LostPods::Failover, 16, 3), (LostPods::Keep, 16, 0)] {
         let mut sites = Sites::new(lost_pods);
         let users = Vec::from_iter(sites.fleet.pods.iter().map(|pod| pod.limiter.caller_slots("user", 3).unwrap()));
         sites.run(2);

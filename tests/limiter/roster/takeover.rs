@@ -41,7 +41,7 @@ fn long_quotas(amount: u64) -> [Quota; 4] {
     [tokens.per_day(Zone::UTC).at_once(), tokens.per_day(Zone::UTC), tokens.per(24 * HOUR).bucket(amount), sliding]
 }
 
-/// A fleet with `whole_limit`, whose discovery lists the addresses in `listed`.
+/// A fleet that takes over, and whose discovery lists the addresses in `listed`.
 struct Pods {
     fleet: Fleet,
     listed: Vec<usize>,
@@ -56,9 +56,16 @@ struct Pods {
 impl Pods {
     fn new(quota: Quota, listed: usize) -> Self {
         let mut fleet = Fleet::new(quota, START + 10 * 24 * 3_600_000);
-        fleet.preset = Some(Preset::WholeLimit);
+        fleet.preset = Preset::WholeLimit;
         let listed = Vec::from_iter(0..listed);
         Self { fleet, listed, settings: settings(), lost_pods: LostPods::Failover, names: 0, has_seeds: false }
+    }
+
+    /// Without takeovers, the pods that start from now on neither store nor gossip the usage, like those of 0.8.0 without
+    /// a preset.
+    fn set_takeovers(&mut self, takes_over: bool) {
+        self.fleet.preset = if takes_over { Preset::WholeLimit } else { Preset::NeverExceed };
+        self.lost_pods = if takes_over { LostPods::Failover } else { LostPods::Keep };
     }
 
     fn with_state(mut self, name: &str) -> Self {
@@ -218,18 +225,18 @@ fn lost_pods_part_is_taken_over_without_its_usage() {
 }
 
 #[test]
-fn only_whole_limit_with_its_own_settings_takes_over() {
-    let changes: [fn(&mut Pods); 3] = [
-        |pods| pods.fleet.preset = None,
-        |pods| pods.fleet.preset = Some(Preset::NeverExceed),
-        |pods| pods.lost_pods = LostPods::Keep,
-    ];
-    for change in changes {
-        let mut pods = Pods::new(hour(), 3);
-        change(&mut pods);
-        assert_eq!(left_after_a_loss(pods), 4_200);
+fn pods_take_over_unless_they_keep() {
+    for preset in [Preset::WholeLimit, Preset::NeverExceed] {
+        for (lost_pods, left) in [(LostPods::Keep, 4_200), (LostPods::Failover, 6_300), (LostPods::Reclaim, 6_300)] {
+            let mut pods = Pods::new(hour(), 3);
+            (pods.fleet.preset, pods.lost_pods) = (preset, lost_pods);
+            assert_eq!(left_after_a_loss(pods), left, "{preset:?}, {lost_pods:?}");
+        }
     }
+}
 
+#[test]
+fn takeover_leaves_a_window_closed_that_began_before_a_waiting_fleet() {
     let mut pods = Pods::new(hour(), 3);
     pods.settings.first_window = FirstWindow::Wait;
     assert_eq!(pods.started().drain(), 0);
@@ -388,9 +395,9 @@ fn late_row_of_a_dead_pod_does_not_delay_the_takeover() {
 fn callers_usage_at_a_departed_pod_without_reports_is_not_issued_again() {
     let mut pods = Pods::new(hour(), 1);
     pods.listed = vec![0, 1];
-    pods.fleet.preset = None;
+    pods.set_takeovers(false);
     pods.start([0]);
-    pods.fleet.preset = Some(Preset::WholeLimit);
+    pods.set_takeovers(true);
     pods.start([1]);
     let callers = [pods.caller(0), pods.caller(1)];
     pods.run(60);
@@ -518,16 +525,15 @@ fn restarted_pod_gives_up_a_minutes_stored_rights_before_its_first_request() {
     assert_eq!(pods.fleet.drain_all(1), 0);
 }
 
-/// Without the preset, pods neither store nor gossip the usage.
 #[test]
 fn usage_of_pods_without_takeovers_is_not_issued_again() {
     for quota in [hour(), daily_bucket()] {
         let mut pods = Pods::new(quota, 3).with_state("rollback").started();
-        for preset in [None, Some(Preset::WholeLimit), Some(Preset::WholeLimit)] {
+        for takes_over in [false, true, true] {
             pods.spend();
             pods.live().into_iter().for_each(|pod| pods.fleet.pods[pod].limiter.with_ledger(|it, _| it.close_state()));
             pods.crash_all();
-            pods.fleet.preset = preset;
+            pods.set_takeovers(takes_over);
             pods.start(0..3);
         }
         pods.roll_out();
@@ -538,7 +544,7 @@ fn usage_of_pods_without_takeovers_is_not_issued_again() {
 #[test]
 fn rollout_from_pods_without_takeovers_does_not_refill_a_bucket() {
     let mut pods = Pods::new(daily_bucket(), 3);
-    pods.fleet.preset = None;
+    pods.set_takeovers(false);
     let mut pods = pods.started();
     assert!(pods.drain() >= LIMIT);
 
@@ -549,7 +555,7 @@ fn rollout_from_pods_without_takeovers_does_not_refill_a_bucket() {
         pods.fleet.tick_all();
         pods.fleet.settle();
     }
-    pods.fleet.preset = Some(Preset::WholeLimit);
+    pods.set_takeovers(true);
     pods.roll_out();
     assert_eq!(pods.drain(), daily_bucket().largest_claim() / 7);
 }
@@ -557,7 +563,7 @@ fn rollout_from_pods_without_takeovers_does_not_refill_a_bucket() {
 /// In this file, a fleet had used 2,500 tokens of the hour, and this pod had no rights left.
 #[test]
 fn stored_usage_stays_readable() {
-    for (preset, left) in [(Some(Preset::WholeLimit), LIMIT - 2_500), (None, 0)] {
+    for (preset, left) in [(Preset::WholeLimit, LIMIT - 2_500), (Preset::NeverExceed, 0)] {
         let mut fleet = Fleet::new(hour(), START);
         fleet.preset = preset;
         fleet.start(0, Directory::Alone, settings());

@@ -35,13 +35,15 @@ impl Drop for Folder {
     }
 }
 
-/// Starts a standalone limiter with two deployments at time `at_ms`.
+/// Starts a standalone limiter with two deployments and `lost_pods: keep` at time `at_ms`.
 fn alone(folder: &Path, at_ms: u64) -> Result<(Limiter, ManualClock), BuildError> {
     let clock = ManualClock::default();
     clock.set(at_ms);
     let quota = [Quota::tokens(LIMIT).per_minute()];
     let builder = Limiter::builder().deployment("gpt", quota).deployment("other", quota);
-    Ok((builder.clock(clock.clone()).state_dir(folder).build()?, clock))
+    let limiter = builder.clock(clock.clone()).state_dir(folder).build()?;
+    limiter.set_lost_pods(quotum::ledger::LostPods::Keep);
+    Ok((limiter, clock))
 }
 
 fn drain(limiter: &Limiter, deployment: &str) -> u64 {
@@ -156,7 +158,8 @@ fn file_from_before_a_reboot_or_half_created_is_not_damaged() {
             file.set_modified(std::time::UNIX_EPOCH).expect("it is ours");
         }
         for left in [LIMIT, 0] {
-            let (limiter, _) = alone(&folder.0, START + 1_000).expect("the directory is free");
+            // The windows of `v1.state` have ended by then.
+            let (limiter, _) = alone(&folder.0, START + 60 * MINUTE).expect("the directory is free");
             assert_eq!((drain(&limiter, "gpt"), warns(&limiter)), (left, false), "{name}, {} bytes", bytes.len());
         }
     }

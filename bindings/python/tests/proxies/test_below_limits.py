@@ -16,7 +16,6 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 import aiohttp
@@ -29,7 +28,6 @@ from mock_upstream import MockUpstream, Request, Response, completion
 PROMPT, OUTPUT, TPM = 100, 200, 100_000
 RPM = TPM // (PROMPT + OUTPUT)
 STEADY_SECONDS = 75
-GUIDE = Path(__file__).parents[4] / "docs/litellm.md"
 
 AUTH = f"""
 from litellm.proxy._types import UserAPIKeyAuth
@@ -112,15 +110,6 @@ def written(base: str, **settings: Any) -> dict[str, Any]:
     return whole
 
 
-def variables_of_the_recipe() -> dict[str, str]:
-    """Returns the variables that the guide's overlay adds, and a state directory."""
-    (overlay,) = re.findall(r"^kubectl apply -k (\S+)", GUIDE.read_text(), re.M)
-    patches = (GUIDE.parents[1] / overlay / "kustomization.yaml").read_text()
-    found = dict(re.findall(r"/data/(QUOTUM_\w+), value: (\w+)", patches))
-    assert "QUOTUM_PRESET" in found
-    return found | {"QUOTUM_STATE_DIR": "state"}
-
-
 def chat(model: str, seconds: int) -> dict[str, Any]:
     return {"model": model, "messages": [{"role": "user", "content": str(seconds) + " lake" * (PROMPT - 8)}]}
 
@@ -148,7 +137,7 @@ def outcomes() -> dict[Case, Any]:
     with ExitStack() as stack:
         base, modules = stack.enter_context(MockUpstream(respond)).base, {"auth": AUTH}
         with starting():
-            ours = Fleet(3, lambda _: written(base), modules=modules, environment=variables_of_the_recipe())
+            ours = Fleet(3, lambda _: written(base), modules=modules, environment={"QUOTUM_STATE_DIR": "state"})
             stack.enter_context(closing(ours))
             # One proxy counts each limit once, as several would with Redis.
             plain = stack.enter_context(closing(Proxy(written(base, callbacks=[]), modules=modules)))

@@ -133,7 +133,7 @@ def settings(provider):
 def rig(version):
     provider = CountingProvider()
     admin = f"127.0.0.1:{free_ports(1)[0]}"
-    environment = {"QUOTUM_ADMIN_LISTEN": admin, "QUOTUM_PRESET": "whole_limit", "LITELLM_LOCAL_ANTHROPIC_BETA_HEADERS": "True"}
+    environment = {"QUOTUM_ADMIN_LISTEN": admin, "LITELLM_LOCAL_ANTHROPIC_BETA_HEADERS": "True"}
     proxy = None
     try:
         with starting():

@@ -148,7 +148,7 @@ impl Api {
         match error {
             ApiError::Refused { .. } => format!(
                 "allow this pod's service account to list and watch pods in the namespace {namespace}. See \
-                 deploy/kubernetes/rbac.yaml for the Role and RoleBinding"
+                 deploy/base/rbac.yaml for the Role and RoleBinding"
             ),
             ApiError::Expired | ApiError::Unavailable(_) => {
                 format!(

@@ -5,7 +5,7 @@ use super::*;
 /// Envoy Gateway sets variables such as `CONFIG_TYPE` in addition to those in the manifest, so the test supplies both.
 #[test]
 fn envoy_gateway_can_start_the_rate_limit_service() {
-    let [settings, service, _] = <[Value; 3]>::try_from(documents(&read("envoy/gateway.yaml"))).unwrap();
+    let [settings, service, _] = <[Value; 3]>::try_from(documents(&read("recommended/envoy-gateway.yaml"))).unwrap();
     let settings = documents(settings["data"]["envoy-gateway.yaml"].as_str().unwrap()).remove(0);
     let deployment = &settings["provider"]["kubernetes"]["rateLimitDeployment"];
     let env = |name: &str| {
@@ -43,7 +43,8 @@ fn envoy_gateway_can_start_the_rate_limit_service() {
 /// drains.
 #[test]
 fn envoy_gateway_gets_the_safeguards_of_the_other_manifests() {
-    let [settings, service, budget] = <[Value; 3]>::try_from(documents(&read("envoy/gateway.yaml"))).unwrap();
+    let [settings, service, budget] =
+        <[Value; 3]>::try_from(documents(&read("recommended/envoy-gateway.yaml"))).unwrap();
     let settings = documents(settings["data"]["envoy-gateway.yaml"].as_str().unwrap()).remove(0);
     let istio = documents(&read("envoy/istio.yaml")).remove(0);
     let filter = &istio["spec"]["configPatches"][0]["patch"]["value"]["typed_config"];
@@ -80,7 +81,7 @@ fn rate_limit_service_ports_match_manifests() {
             Some(field) => POD.iter().find(|(known, _)| *known == field)?.1,
             None => entry["value"].as_str()?,
         };
-        (name != "QUOTUM_GOSSIP_KEY_FILE").then(|| value.to_owned())
+        (!["QUOTUM_GOSSIP_KEY_FILE", "QUOTUM_PODS"].contains(&name)).then(|| value.to_owned())
     };
     let flags = Flags { is_ratelimit: parsed.is_ratelimit, ..Flags::default() };
     let keyless = config::load(None, &env, &flags).unwrap_err().to_string();

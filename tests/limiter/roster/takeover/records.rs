@@ -1,9 +1,9 @@
-//! The records of usage through upgrades and reboots. Without the preset, pods neither store nor gossip them.
+//! The records of usage through upgrades and reboots.
 
 use std::fs;
 
-use quotum::ledger::{Ledger, LostPods, Note, PART};
-use quotum::{Preset, Quota};
+use quotum::Quota;
+use quotum::ledger::{Ledger, Note, PART};
 
 use super::{LIMIT, Pods, long_quotas};
 use crate::fleet::DEPLOYMENT;
@@ -21,15 +21,9 @@ fn whole(quota: Quota) -> u64 {
 }
 
 impl Pods {
-    fn without_preset(mut self, lost_pods: LostPods) -> Self {
-        self.fleet.preset = None;
-        self.lost_pods = lost_pods;
+    fn without_takeovers(mut self) -> Self {
+        self.set_takeovers(false);
         self
-    }
-
-    fn add_preset(&mut self) {
-        self.fleet.preset = Some(Preset::WholeLimit);
-        self.lost_pods = LostPods::Failover;
     }
 
     /// Ends all pods, and starts them as after a reboot.
@@ -70,12 +64,12 @@ fn change_boot_id(header: &mut [u8; PART]) {
 #[test]
 fn upgrade_does_not_refill_what_restarted_pods_have_used() {
     for (quota, size) in long_quotas(LIMIT).into_iter().flat_map(|quota| [(quota, 1), (quota, 3)]) {
-        let mut pods = Pods::new(quota, size).without_preset(LostPods::Failover).with_state("restarted");
+        let mut pods = Pods::new(quota, size).without_takeovers().with_state("restarted");
         pods.has_seeds = true;
         let mut pods = pods.started();
         pods.take(SPENT);
         pods.restart_all(true);
-        pods.add_preset();
+        pods.set_takeovers(true);
         pods.roll_out();
 
         assert_eq!(pods.drain(), whole(quota) - SPENT, "{quota}, {size} pods");
@@ -86,12 +80,12 @@ fn upgrade_does_not_refill_what_restarted_pods_have_used() {
 #[test]
 fn peer_that_ends_without_a_summary_leaves_its_usage_unknown() {
     for is_graceful in [true, false] {
-        let mut pods = Pods::new(day(), 1).without_preset(LostPods::Keep).with_state("keep");
+        let mut pods = Pods::new(day(), 1).without_takeovers().with_state("keep");
         pods.has_seeds = true;
         let mut pods = pods.started();
         pods.take(LIMIT);
         pods.restart_all(true);
-        pods.add_preset();
+        pods.set_takeovers(true);
         pods.listed.push(1);
         pods.start([1]);
         if is_graceful {
@@ -107,10 +101,10 @@ fn peer_that_ends_without_a_summary_leaves_its_usage_unknown() {
 #[test]
 fn upgrade_does_not_refill_a_window_of_which_the_pods_were_handed_nothing() {
     for (quota, is_reboot) in long_quotas(LIMIT).into_iter().flat_map(|quota| [(quota, false), (quota, true)]) {
-        let mut pods = Pods::new(quota, 3).without_preset(LostPods::Failover).with_state("spent").started();
+        let mut pods = Pods::new(quota, 3).without_takeovers().with_state("spent").started();
         assert_eq!(pods.drain(), whole(quota));
         pods.roll_out();
-        pods.add_preset();
+        pods.set_takeovers(true);
         if is_reboot {
             pods.reboot(true);
         } else {
@@ -125,22 +119,12 @@ fn upgrade_does_not_refill_a_window_of_which_the_pods_were_handed_nothing() {
 }
 
 #[test]
-fn upgrade_from_pods_with_the_whole_history_takes_over() {
-    let mut pods = Pods::new(day(), 3).without_preset(LostPods::Failover).with_state("history").started();
-    pods.take(SPENT);
-    pods.add_preset();
-    pods.roll_out();
-    pods.reboot(false);
-    assert_eq!(pods.drain(), LIMIT - SPENT);
-}
-
-#[test]
 fn limits_that_are_added_with_or_after_an_upgrade_serve() {
     let minute = Quota::tokens(LIMIT).per_minute();
     for size in [1, 3] {
-        let mut pods = Pods::new(minute, size).without_preset(LostPods::Failover).with_state("added").started();
+        let mut pods = Pods::new(minute, size).without_takeovers().with_state("added").started();
         pods.take(SPENT);
-        pods.add_preset();
+        pods.set_takeovers(true);
         pods.fleet.deployment = "with the upgrade";
         pods.restart_all(true);
         assert_eq!(pods.drain(), LIMIT, "{size} pods");
@@ -157,10 +141,10 @@ fn limits_that_are_added_with_or_after_an_upgrade_serve() {
 
 #[test]
 fn limit_that_loads_late_is_part_of_the_upgrade() {
-    let mut pods = Pods::new(day(), 2).without_preset(LostPods::Failover).with_state("loading").started();
+    let mut pods = Pods::new(day(), 2).without_takeovers().with_state("loading").started();
     pods.drain();
     pods.roll_out();
-    pods.add_preset();
+    pods.set_takeovers(true);
     pods.fleet.deployment = "from the file";
     pods.restart_all(true);
     for pod in pods.live() {
@@ -193,16 +177,16 @@ fn rights_from_before_a_reboot_do_not_return_with_the_next_restart() {
     pods.fleet.deployment = "other";
     pods.reboot(true);
 
-    // Without the preset, only stored rights can be spent.
+    // Without takeovers, only stored rights can be spent.
     pods.fleet.deployment = DEPLOYMENT;
-    let mut pods = pods.without_preset(LostPods::Keep);
+    let mut pods = pods.without_takeovers();
     pods.restart_all(true);
     assert_eq!(pods.drain(), 0);
 }
 
 #[test]
-fn reboot_changes_nothing_without_the_preset() {
-    let mut pods = Pods::new(day(), 1).without_preset(LostPods::Keep).with_state("plain").started();
+fn pods_that_store_no_usage_start_afresh_after_a_reboot() {
+    let mut pods = Pods::new(day(), 1).without_takeovers().with_state("plain").started();
     pods.take(SPENT);
     pods.reboot(true);
     assert_eq!(pods.drain(), LIMIT);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quotum::ledger::{Directory, FirstWindow, Ledger, LostPods, Message, Note, RosterSettings, Zone};
-use quotum::{Claim, Limiter, Mode, Portion, Quota};
+use quotum::{Claim, Limiter, Mode, Portion, Preset, Quota};
 
 use super::{MINUTE, quota, settings};
 use crate::fleet::{DEPLOYMENT, Fleet, ManualClock, address};
@@ -11,7 +11,7 @@ use crate::fleet::{DEPLOYMENT, Fleet, ManualClock, address};
 /// 16:40 UTC.
 const START: u64 = super::START + 10 * 24 * 60 * MINUTE;
 
-/// The three seconds within which a recount is promised.
+/// The ticks within which a gap or a surplus is corrected, once its cause is known.
 const PROMISED: usize = 30;
 
 fn day(amount: u64) -> Quota {
@@ -23,6 +23,7 @@ fn live(fleet: &Fleet) -> Vec<usize> {
 }
 
 fn start(fleet: &mut Fleet, slots: impl IntoIterator<Item = usize>, lost_pods: LostPods, first_window: FirstWindow) {
+    fleet.preset = Preset::WholeLimit;
     for slot in slots {
         let pod = fleet.start(slot, Directory::Name, RosterSettings { first_window, ..settings() });
         fleet.pods[pod].limiter.set_lost_pods(lost_pods);
@@ -95,7 +96,27 @@ fn gradual_day_returns_only_what_is_released() {
 }
 
 #[test]
-fn one_pod_with_keep_prevents_the_recount() {
+fn idle_day_is_taken_over_from_a_cut_off_pod_and_taken_back_after_its_return() {
+    for quota in [day(57_600), Quota::tokens(57_600).per_day(Zone::UTC)] {
+        let mut fleet = Fleet::new(quota, START);
+        add(&mut fleet, 3);
+        let spendable = |fleet: &Fleet, pods: usize| -> u64 {
+            fleet.pods[..pods].iter().map(|pod| pod.handle.standings()[0].spendable).sum()
+        };
+        let released = spendable(&fleet, 3);
+
+        fleet.cut.extend((0..2).flat_map(|other| [(2, other), (other, 2)]));
+        fleet.run(100);
+        assert_eq!(spendable(&fleet, 2), released, "{quota}");
+
+        fleet.cut.clear();
+        fleet.run(PROMISED);
+        assert_eq!(fleet.drain_all(1), released, "{quota}");
+    }
+}
+
+#[test]
+fn one_pod_with_keep_prevents_the_takeover() {
     let mut fleet = Fleet::new(day(9_000), START);
     start(&mut fleet, [0], LostPods::Keep, FirstWindow::Admit);
     add(&mut fleet, 2);
@@ -134,12 +155,12 @@ fn leaving_pod_passes_on_usage_whose_rows_were_lost() {
 }
 
 #[test]
-fn amount_applies_once_every_pod_has_it() {
+fn raise_applies_at_once_and_a_cut_once_every_pod_has_it() {
     for (amount, left) in [(90_000, 89_700), (1_000, 700), (200, 0)] {
         let mut fleet = running(Fleet::new(day(9_000), START));
         fleet.reload(0, [day(amount)]);
         fleet.run(PROMISED);
-        assert_eq!(fleet.rights(START - 1_000 * MINUTE), 9_000);
+        assert_eq!(fleet.rights(START - 1_000 * MINUTE), amount.max(9_000));
         reload(&mut fleet, day(amount));
         assert!(fleet.pods.iter().all(|pod| pod.handle.standings()[0].limit == amount));
         assert_eq!(fleet.drain_all(1), left);
@@ -182,6 +203,59 @@ fn deployment_that_is_added_after_a_rollout_gets_the_day() {
 }
 
 #[test]
+fn day_that_a_reload_adds_applies_at_once_and_counts_from_zero() {
+    let ample = Quota::tokens(1_000_000).per_minute();
+    for (is_rolled, keeps_minute) in [(false, true), (true, true), (true, false)] {
+        let mut fleet = running(Fleet::new(ample, START));
+        if is_rolled {
+            roll(&mut fleet);
+        }
+
+        // The first pod to have the day uses it while the others only track it.
+        let quotas = Vec::from_iter([day(900)].into_iter().chain(keeps_minute.then_some(ample)));
+        let pods = live(&fleet);
+        fleet.reload(pods[0], quotas.clone());
+        fleet.run(PROMISED);
+        assert!(fleet.pods[pods[0]].try_take(100));
+        fleet.run(PROMISED);
+        pods[1..].iter().for_each(|pod| fleet.reload(*pod, quotas.clone()));
+        fleet.run(2 * PROMISED);
+        assert_eq!(fleet.drain_all(1), 800, "{is_rolled}, {keeps_minute}");
+
+        reload(&mut fleet, ample);
+        live(&fleet).into_iter().for_each(|pod| fleet.reload(pod, quotas.clone()));
+        fleet.run(2 * PROMISED);
+        assert_eq!(fleet.drain_all(1), 0, "a day that is added again keeps its usage");
+    }
+}
+
+#[test]
+fn day_that_a_reload_adds_waits_for_midnight_if_its_shares_cannot_be_taken_over() {
+    let minute = Quota::tokens(3_000).per_minute();
+    for (lost_pods, first_window) in [(LostPods::Keep, FirstWindow::Admit), (LostPods::Failover, FirstWindow::Wait)] {
+        let mut fleet = Fleet::new(minute, START);
+        start(&mut fleet, 0..3, lost_pods, first_window);
+        list(&mut fleet);
+        (0..3).for_each(|pod| fleet.reload(pod, [minute, day(900)]));
+        fleet.run_until(START + 2 * MINUTE + 5_000);
+        assert_eq!(fleet.drain_all(1), 3_000, "{lost_pods:?}");
+    }
+}
+
+#[test]
+fn first_window_wait_makes_keep_the_default() {
+    for (first_window, left) in [(FirstWindow::Admit, 3_000), (FirstWindow::Wait, 2_000)] {
+        let mut fleet = Fleet::new(Quota::tokens(3_000).per_minute(), START);
+        fleet.preset = Preset::WholeLimit;
+        (0..3).for_each(|slot| _ = fleet.start(slot, Directory::Name, RosterSettings { first_window, ..settings() }));
+        list(&mut fleet);
+        fleet.kill(2);
+        fleet.run_until(START + MINUTE + 5_000);
+        assert_eq!(fleet.drain_all(1), left, "{first_window:?}");
+    }
+}
+
+#[test]
 fn day_that_is_removed_and_added_again_keeps_its_usage() {
     let elsewhere = Quota::tokens(9_000).per_day(Zone::offset(3_600).unwrap()).at_once();
     for (deployment, again) in
@@ -211,21 +285,7 @@ fn fleet_that_starts_apart_gets_the_day_only_with_admit() {
 }
 
 #[test]
-fn pod_that_starts_cut_off_does_not_take_an_older_fleet_for_new() {
-    let mut fleet = Fleet::new(day(9_000), START);
-    start(&mut fleet, [0], LostPods::Failover, FirstWindow::Wait);
-    list(&mut fleet);
-    fleet.run(100);
-    fleet.cut.extend([(0, 1), (1, 0)]);
-    add(&mut fleet, 1);
-    fleet.run(600);
-    fleet.cut.clear();
-    fleet.run(100);
-    assert_eq!(fleet.drain_all(1), 0);
-}
-
-#[test]
-fn state_files_keep_a_recounted_day_through_restarts() {
+fn state_files_keep_a_raised_day_through_restarts() {
     let folder = crate::state::Folder::new();
     let mut fleet = Fleet::new(day(900), START);
     fleet.state = Some(folder.0.clone());
@@ -291,6 +351,7 @@ fn withdrawn_share_is_no_longer_set_aside_for_a_class() {
     let newest = (0..3).max_by_key(|pod| fleet.pods[*pod].id).unwrap();
     fleet.cut.extend((0..3).flat_map(|other| [(newest, other), (other, newest)]));
     fleet.run_until(next_hour + 5_000);
+    fleet.pods.iter().for_each(|pod| drop(pod.handle.try_acquire(Claim::tokens(1))));
     assert_eq!(fleet.rights(next_hour), 12_000);
 
     fleet.cut.clear();
@@ -311,7 +372,7 @@ fn lowered_day_shrinks_the_classes_shares_once() {
 }
 
 #[test]
-fn thousand_daily_limits_are_recounted_in_time() {
+fn thousand_daily_limits_are_taken_over_in_time() {
     let names = || (0..1_000).map(|number| format!("model-{number}"));
     let configure = |fleet: &mut Fleet, pod: usize| {
         let builder = names().fold(Limiter::builder(), |builder, name| builder.deployment(name, [day(900)]));
@@ -377,31 +438,9 @@ fn lost_part_of_a_day_is_explained_under_keep() {
 }
 
 #[test]
-fn idle_day_is_explained_after_a_restart_with_another_amount() {
-    let folder = crate::state::Folder::new();
-    let mut fleet = Fleet::new(day(900), START);
-    fleet.state = Some(folder.0.clone());
-    let mut fleet = running(fleet);
-    (0..3).for_each(|pod| fleet.kill(pod));
-    fleet.pods.clear();
-    fleet.quota = day(1_800);
-    add(&mut fleet, 3);
-    let closed = fleet.pods[0].limiter.with_ledger(|ledger, now| ledger.closed(now));
-    assert_eq!((closed.len(), fleet.pods[0].handle.standings()[0].margin_reachable), (1, 0));
-}
-
-#[test]
-fn delayed_recount_names_its_cause() {
+fn delayed_takeover_names_the_unreachable_pods() {
     let mut fleet = running(Fleet::new(day(9_000), START));
-    fleet.reload(0, [day(10_000)]);
-    assert_logs(&mut fleet, &["from 9000 to 10000 tokens", "same limits"]);
-    fleet.reload(0, [day(9_000)]);
-    fleet.kill(2);
-    assert_logs(&mut fleet, &["2900 tokens of", "pod-2 is unreachable"]);
-    lose(&mut fleet, 2);
-    start(&mut fleet, [3], LostPods::Keep, FirstWindow::Admit);
-    list(&mut fleet);
-    assert_eq!(logged(&mut fleet), [""; 0]);
-    lose(&mut fleet, 1);
-    assert_logs(&mut fleet, &["4350 tokens of", "pod-3 has lost_pods: keep"]);
+    (1..3).for_each(|pod| fleet.kill(pod));
+    fleet.run(150);
+    assert_logs(&mut fleet, &["5800 tokens of", "is unreachable", "majority"]);
 }
