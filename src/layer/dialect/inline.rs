@@ -1,7 +1,10 @@
 //! What kind of data a part of a prompt carries.
 //!
 //! A part's `type` does not settle that, because LiteLLM and other gateways accept any file in the place of an image. A
-//! PDF is known by its first bytes. For other data, a MIME type beside it counts, and then the type in its data URL.
+//! PDF and a text file are known by their first bytes. For other data, a MIME type beside it counts, and then the type in its data URL.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD_NO_PAD_INDIFFERENT;
 
 use super::json::Text;
 use super::pdf::Pdfs;
@@ -9,8 +12,8 @@ use super::pdf::Pdfs;
 /// The longest header of a data URL that is recognised, such as `data:application/pdf;base64,`.
 const MAX_HEADER: usize = 256;
 
-/// The characters of base64 that a signature needs.
-const SIGNATURE_LENGTH: usize = 16;
+/// The characters of base64 from which the kind of a file is judged. It is a multiple of four.
+const SAMPLE_LENGTH: usize = 256;
 
 /// `%PDF` and half of the next byte, in base64.
 const PDF_SIGNATURE: &str = "JVBERi";
@@ -53,14 +56,17 @@ pub(super) struct Evidence {
 }
 
 /// A string in a field that can hold a file.
+#[derive(Default)]
 pub(super) struct Data {
     pub(super) evidence: Evidence,
     pub(super) pdfs: Pdfs,
+    /// The length of the base64 if the file is text, and otherwise 0.
+    pub(super) text_file: u64,
 }
 
 impl Data {
     pub(super) fn read(text: Text<'_>) -> Self {
-        let start = text.prefix(MAX_HEADER + SIGNATURE_LENGTH);
+        let start = text.prefix(MAX_HEADER + SAMPLE_LENGTH);
         let header = inline_url_header(&start);
         let header_length = header.map_or(0, str::len);
         let content = &start[header_length..];
@@ -79,7 +85,8 @@ impl Data {
         };
 
         let pdfs = if is_pdf { Pdfs::count(text, header_length) } else { Pdfs::default() };
-        Self { evidence, pdfs }
+        let length = text.length.unwrap_or(0).saturating_sub(header_length) as u64;
+        Self { evidence, pdfs, text_file: if is_text(content) { length } else { 0 } }
     }
 }
 
@@ -120,4 +127,20 @@ fn is_image(base64: &str) -> bool {
     // WebP is a RIFF file, like WAV. Its bytes 9 to 11 are `EBP`.
     let is_webp = base64.starts_with("UklGR") && base64.get(12..16) == Some("RUJQ");
     is_webp || IMAGE_SIGNATURES.iter().any(|signature| base64.starts_with(signature))
+}
+
+/// Returns whether a file begins as UTF-8 text that a model reads as it is.
+fn is_text(base64: &str) -> bool {
+    let mut buffer = [0; SAMPLE_LENGTH / 4 * 3];
+    let sample = base64.as_bytes().get(..SAMPLE_LENGTH);
+    if sample.is_none_or(|sample| STANDARD_NO_PAD_INDIFFERENT.decode_slice(sample, &mut buffer).is_err()) {
+        return false;
+    }
+
+    // The sample may end within a character.
+    let is_utf8 = str::from_utf8(&buffer).err().is_none_or(|error| error.error_len().is_none());
+    let has_control = buffer.iter().any(|byte| byte.is_ascii_control() && !byte.is_ascii_whitespace());
+    // PDF, PostScript and RTF look like text, but most of their bytes are layout and pictures.
+    let is_layout = [&b"%PDF"[..], b"%!PS", b"{\\rtf"].iter().any(|signature| buffer.starts_with(signature));
+    is_utf8 && !has_control && !is_layout
 }

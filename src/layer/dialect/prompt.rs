@@ -34,6 +34,8 @@ pub struct Prompt {
     pub(super) files: u64,
     /// Those of the files whose pages have been counted.
     pub(in crate::layer) pdfs: Pdfs,
+    /// The bytes of base64 of those files that are text.
+    pub(super) text_files: u64,
     pub(in crate::layer) images: Images,
     /// Number of parts whose content is stored at the upstream.
     pub(super) unseen: u32,
@@ -72,8 +74,8 @@ impl Prompt {
             return Some(text);
         }
 
-        let Data { evidence, pdfs } = Data::read(input);
-        Some(if evidence.media().is_some() { Self { pdfs, ..text }.packed(1) } else { text })
+        let Data { evidence, pdfs, text_file } = Data::read(input);
+        Some(if evidence.media().is_some() { Self { pdfs, text_files: text_file, ..text }.packed(1) } else { text })
     }
 
     /// Returns an upper bound on the prompt's tokens for a model.
@@ -93,7 +95,14 @@ impl Prompt {
     /// Returns the size of each content kind except images, which depend on the model.
     pub(in crate::layer) fn sizes(&self) -> Sizes {
         let unseen = (u64::from(self.unseen) + u64::from(self.searches)) * UNSEEN_TOKENS;
-        Sizes { tokens: self.tokens, of: [self.text, 0, self.files, unseen] }
+        let text = self.text.saturating_add(self.text_in_files());
+        Sizes { tokens: self.tokens, of: [text, 0, self.files.saturating_sub(self.text_files), unseen] }
+    }
+
+    /// Returns the decoded bytes of the files that are text. They are estimated like any other text.
+    pub(in crate::layer) fn text_in_files(&self) -> u64 {
+        // A string that looks like such a file is none in a part of another type.
+        self.text_files.min(self.files) / 4 * 3
     }
 
     /// Returns the sum of two parts.
@@ -104,6 +113,7 @@ impl Prompt {
             tokens: self.tokens.saturating_add(other.tokens),
             files: self.files.saturating_add(other.files),
             pdfs: self.pdfs.plus(other.pdfs),
+            text_files: self.text_files.saturating_add(other.text_files),
             images: self.images.plus(other.images),
             unseen: self.unseen.saturating_add(other.unseen),
             spare: self.spare.saturating_add(other.spare),
@@ -141,8 +151,8 @@ impl Prompt {
     /// Marks all of the content as unlikely to be cached.
     pub(super) fn all_new(self) -> Self {
         let images = if self.images == Images::NONE { 0 } else { self.images.usual_tokens(ImageTokens::default()) };
-        let files = self.pdfs.size_of_files(self.files);
-        let sizes = [self.text, images, files, u64::from(self.unseen) * UNSEEN_TOKENS];
+        let [text, _, files, _] = self.sizes().of;
+        let sizes = [text, images, self.pdfs.size_of_files(files), u64::from(self.unseen) * UNSEEN_TOKENS];
         Self { new: sizes.map(|size| u32::try_from(size).unwrap_or(u32::MAX)), ..self }
     }
 
@@ -205,7 +215,9 @@ impl<'a> Part<'a> {
     fn add(&mut self, name: &str, value: Parsed<'a>) {
         let Parsed { mut prompt, word, detail, is_media_block, evidence, mut syntax, .. } = value;
         if let Some(word) = word {
-            prompt.pdfs = self.add_string(name, word);
+            let Data { pdfs, text_file, .. } = self.add_string(name, word);
+            prompt.pdfs = pdfs;
+            prompt.text_files = text_file;
         }
 
         match name {
@@ -239,17 +251,17 @@ impl<'a> Part<'a> {
         self.add_prompt(name, Prompt { is_compacted: prompt.is_compacted && name == "content", ..prompt });
     }
 
-    /// Notes what a string says about the object's data, and returns its pages if it is a PDF.
-    fn add_string(&mut self, name: &str, string: Text<'a>) -> Pdfs {
+    /// Notes what a string says about the object's data, and returns what is known of it as a file.
+    fn add_string(&mut self, name: &str, string: Text<'a>) -> Data {
         if MIME_TYPES.contains(&name) {
             self.evidence = self.evidence.plus(Evidence::of_mime_type(string));
         } else if PAYLOAD.contains(&name) || name == "file_data" {
-            let Data { evidence, pdfs } = Data::read(string);
-            self.evidence = self.evidence.plus(evidence);
+            let data = Data::read(string);
+            self.evidence = self.evidence.plus(data.evidence);
             self.has_data = true;
-            return pdfs;
+            return data;
         }
-        Pdfs::default()
+        Data::default()
     }
 
     fn add_prompt(&mut self, name: &str, value: Prompt) {

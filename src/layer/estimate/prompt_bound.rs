@@ -12,7 +12,7 @@ use crate::layer::dialect::prompt_size::{FIRST_DENSITIES, KINDS, Kind, Sizes};
 use crate::layer::dialect::{Bulk, Call, Dialect, ImageTokens, Images, Pdfs, Prompt};
 use crate::layer::offload::{OffloadPermits, offload};
 use crate::layer::tokenizer::Tokenizer;
-use crate::layer::tuning::DEFAULT_CONTEXT_WINDOW;
+use crate::layer::tuning::{DEFAULT_CONTEXT_WINDOW, TOKENS_PER_BYTE};
 
 /// Maximum bytes tokenized on the runtime thread, which saves two thread switches. This takes at most 1 ms for English
 /// and 5 ms for worst-case text (docs/decisions/0010). Longer bodies are tokenized on a blocking thread.
@@ -30,6 +30,8 @@ pub struct Prompts {
     /// Whether the request is known to have no `cache_control`.
     lacks_cache_marker: bool,
     pdfs: Pdfs,
+    /// The part of the text that is in files. No tokenizer counts it.
+    text_in_files: u64,
     images: Images,
     /// The image token rule of the model that the caller named. All three bounds include images by this rule.
     image_tokens: ImageTokens,
@@ -129,6 +131,7 @@ impl Prompts {
             new: prompt.new,
             lacks_cache_marker: !prompt.has_cache_marker,
             pdfs: prompt.pdfs,
+            text_in_files: prompt.text_in_files(),
             images: prompt.images,
             has_server_tools: prompt.searches,
             is_stream: prompt.is_stream || dialect.always_streams(),
@@ -176,7 +179,9 @@ impl Prompts {
     pub(in crate::layer) fn counted_text(&self, tokenizer: Tokenizer) -> Option<u64> {
         // Only text is tokenized, so the whole difference between the two bounds belongs to it.
         let saved = self.bytes.saturating_sub(self.by(tokenizer));
-        (saved > 0).then(|| self.sizes.of[Kind::Text as usize].saturating_sub(saved))
+        let outside_files = self.sizes.of[Kind::Text as usize].saturating_sub(self.text_in_files);
+        let in_files = (self.text_in_files as f64 * TOKENS_PER_BYTE) as u64;
+        (saved > 0).then(|| outside_files.saturating_sub(saved) + in_files)
     }
 
     /// Returns the bound for a tokenizer, or the byte-based bound if that tokenizer was not run.

@@ -368,7 +368,7 @@ pub(super) const DENSE_FILES: Workload = workload("20 such PDFs whose pages cann
 
 pub(super) const CSV_FILES: Workload =
     workload("20 CSV files of 54 kB and 30,000 tokens, at new pods", 100_000, |it| {
-        it.replying(Reply::OfFile).burst(6.0, 5.0, &document(30_000.0, 2.4))
+        it.burst(6.0, 5.0, &document(30_000.0, 1.8))
     });
 
 pub(super) const WORD_FILES: Workload =

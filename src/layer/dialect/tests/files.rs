@@ -126,8 +126,8 @@ fn file_has_the_same_size_in_every_shape() {
     let files = [
         ("application/pdf", pdf.as_str(), 10),
         ("application/pdf", "%PDF-1.7 without pages", 0),
-        ("text/csv", "date,amount", 0),
-        ("application/vnd.openxmlformats-officedocument.wordprocessingml.document", "PK", 0),
+        ("application/rtf", r"{\rtf1", 0),
+        ("application/vnd.openxmlformats-officedocument.wordprocessingml.document", "PK\x03\x04", 0),
     ];
     for (api, _, shape) in SHAPES {
         for (mime_type, start, pages) in files {
@@ -140,6 +140,27 @@ fn file_has_the_same_size_in_every_shape() {
             assert_eq!(prompt.images, Images::NONE, "{case}");
             assert_eq!(prompt.unseen, u32::from(matches!(api, Variables)), "{case}");
             assert!(prompt.new[2] > 0, "it must be new to the provider's cache. {case}");
+        }
+    }
+}
+
+#[test]
+fn text_file_is_estimated_as_text_and_keeps_its_bound() {
+    let files = [
+        ("text/csv", "date,amount".to_owned()),
+        ("application/json", "\u{feff}{\r\n\t".to_owned()),
+        ("application/octet-stream", format!("a{}", "語".repeat(100))),
+    ];
+    for (api, _, shape) in SHAPES.iter().filter(|(_, purpose, _)| *purpose != Picture) {
+        for (mime_type, start) in &files {
+            let (prompt, length) = read(*api, shape, mime_type, start.as_bytes());
+            let case = format!("{mime_type} in {shape}: {prompt:?}");
+
+            let [text, _, files, _] = prompt.sizes().of;
+            let decoded = length / 4 * 3;
+            assert!((decoded..decoded + 2 * OVERHEAD).contains(&text) && files < 2 * OVERHEAD, "{case}");
+            assert!(u64::from(prompt.new[0]) >= decoded, "it must be new to the provider's cache. {case}");
+            assert!(prompt.bound("m") >= length, "{case}");
         }
     }
 }
