@@ -64,9 +64,9 @@ pub(crate) fn start_log() {
         let mut filter = selected.unwrap_or_default();
         if filter.default_level().is_none() {
             // `RUST_LOG` may be unset or name only other libraries. Keep the warnings, and the notices of the start.
-            filter = filter.with_default(LevelFilter::WARN).with_targets(
-                ["quotum::pod::alone", "quotum::join"].map(|target| (target, LevelFilter::INFO)),
-            );
+            filter = filter
+                .with_default(LevelFilter::WARN)
+                .with_targets(["quotum::pod::alone", "quotum::join"].map(|target| (target, LevelFilter::INFO)));
         }
 
         let fields = debug_fn(|out, field, value| quotum::pod::terminal::log_field(out, field.name(), value));

@@ -63,7 +63,8 @@ impl Parsed {
             let Some(fixed) = self.quotas[index].count() else { continue };
             self.quotas[index] = Quota::from(Limit::Count(terms.profile().with_default_kind(fixed)));
             if terms.pairs_buckets() {
-                self.quotas.extend(Terms::paired_buckets(&[fixed], edge).into_iter().map(Limit::Count).map(Quota::from));
+                self.quotas
+                    .extend(Terms::paired_buckets(&[fixed], edge).into_iter().map(Limit::Count).map(Quota::from));
             }
         }
         Ok(self)

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) const USD: &str = "usd";
 
 /// An amount of a unit per window.
-#[pyclass(name = "Quota", module = "quotum", frozen, eq)]
+#[pyclass(name = "Quota", module = "quotum", frozen)]
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(into = "Arguments", try_from = "Arguments")]
 pub(crate) struct Quota {
@@ -59,6 +59,11 @@ impl Quota {
             Limit::Count(quota) => Some(quota),
             Limit::Dollars(_) => None,
         }
+    }
+
+    /// Returns the quota with `at_once=False` if that argument was not given.
+    pub(crate) fn without_default_release(self) -> Self {
+        self.limit.into()
     }
 
     /// Returns the quota as a deployment enforces it, unless it is in dollars.
@@ -187,6 +192,12 @@ impl From<Quota> for Arguments {
 
 #[pymethods]
 impl Quota {
+    /// Ignores `at_once`, so that a standing's quota equals the one that the program passed, whichever default applied.
+    fn __eq__(&self, other: &Self) -> bool {
+        let comparable = |quota: &Self| quota.count().map_or(quota.limit, |count| Limit::Count(count.at_once()));
+        comparable(self) == comparable(other)
+    }
+
     #[new]
     #[pyo3(
         signature = (unit, amount, window = None, kind = "fixed", *, parts = None, burst = None, time_zone = None, at_once = None),

@@ -30,6 +30,8 @@ class Case:
     router: dict = field(default_factory=dict)
     # The value of QUOTUM_PARALLEL.
     parallel: str = ""
+    # The limit on each pod's requests in flight. With the callback, LiteLLM enforces it.
+    pod_slots: int | None = None
 
 
 def entry(name, terms=None, *, group="m", info=None, day_ends_in=12, **params):
@@ -212,19 +214,20 @@ SELECTION = {
 }
 
 
-def slots(limit, terms=None, default=None, parallel="", problem="", **params):
+def slots(limit, terms=None, default=None, parallel="", problem="", pod_slots=None, **params):
     """Two requests, one after the other. `limit` is the fleet-wide limit on requests in flight that results."""
     router = {"default_max_parallel_requests": default} if default else {}
     shows = f"'slots': {limit}" if limit or "tpm" in params else "{}"
     outcomes = ["a"] * (1 if problem else 2)
     case = Case([entry("a", terms, **params)], outcomes, shows=shows, router=router, parallel=parallel, problem=problem)
+    case.pod_slots = pod_slots
     return f"slots {terms} {default} {parallel} {params}", case
 
 
 SLOTS = [
     slots(1, {"max_parallel_requests": 1, "wait": 0}),
     slots(1, {"max_parallel_requests": "os.environ/ONE"}, tpm=600_000),
-    slots(None, max_parallel_requests=3, default=5, tpm=600_000),
+    slots(None, max_parallel_requests=3, default=5, tpm=600_000, pod_slots=3),
     slots(3, max_parallel_requests=3, default=5, parallel="fleet"),
     slots(5, default=5, parallel="fleet", tpm=600_000),
     slots(8, {"max_parallel_requests": 8}, max_parallel_requests=3, parallel="fleet"),
@@ -273,6 +276,9 @@ def test_the_proxy_and_the_callback_agree(case, upstream, tmp_path, monkeypatch)
         assert case.problem in callback.problem
         assert callback.outcomes == ["not served"]
         return
+    if case.pod_slots:
+        assert proxy.limits["a"]["slots"] == case.pod_slots
+        proxy.limits["a"]["slots"] = None
     assert proxy == callback
     assert (proxy.problem, proxy.outcomes) == ("", case.outcomes)
     assert case.shows in str(proxy.limits)

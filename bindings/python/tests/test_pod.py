@@ -141,8 +141,8 @@ class Worker:
 
 
 @pytest.fixture
-def workers() -> Iterator[list[Worker]]:
-    environment = {"QUOTUM_NODE": uuid.uuid4().hex, "QUOTUM_SEEDS": ""}
+def workers(request: pytest.FixtureRequest) -> Iterator[list[Worker]]:
+    environment = {"QUOTUM_NODE": uuid.uuid4().hex, "QUOTUM_SEEDS": "", **getattr(request, "param", {})}
     workers = [Worker(environment) for _ in range(3)]
     until(lambda: sorted(str(worker.say("seat")) for worker in workers) == ["guest", "guest", "owner"])
     # Owner first.
@@ -213,6 +213,7 @@ def test_what_leaves_late_and_finds_no_room_keeps_its_whole_reservation(workers)
     until_used(owner, 700)
 
 
+@pytest.mark.parametrize("workers", [{"QUOTUM_LOST_PODS": "keep"}], indirect=True, ids=["keep"])
 def test_another_worker_takes_over_within_a_second_and_repeats_nothing(workers, is_timed):
     owner, *guests = workers
     number = guests[0].say("reserve", 1_000)

@@ -80,7 +80,7 @@ def gossip_values() -> str:
 @pytest.mark.parametrize(
     ("preset", "environment", "arguments", "expected"),
     [
-        (None, {}, {}, "keep admit fair_share"),
+        (None, {}, {}, "failover admit fair_share"),
         (WHOLE, {}, {}, "failover admit fair_share"),
         (None, {"PRESET": NEVER}, {}, "keep wait closed"),
         (WHOLE, {"PRESET": NEVER}, {}, "failover admit fair_share"),

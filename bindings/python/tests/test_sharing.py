@@ -211,7 +211,7 @@ def spends(worker, requests):
 
 @pytest.mark.parametrize("restarts", [False, True])
 def test_the_litellm_pod_continues_from_its_state_directory(litellm_worker, tmp_path, restarts):
-    environment = {"QUOTUM_STATE_DIR": str(tmp_path)}
+    environment = {"QUOTUM_STATE_DIR": str(tmp_path), "QUOTUM_LOST_PODS": "keep"}
     owner = litellm_worker(environment)
     other = None if restarts else litellm_worker(environment)
     assert spends(owner, 60) == 60

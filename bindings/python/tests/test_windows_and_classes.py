@@ -65,7 +65,7 @@ def test_tpd_and_rpd_are_utc_days_that_can_be_used_at_once(build):
     with pytest.raises(Denied) as denied:
         limiter.acquire("gpt", 1)
     assert denied.value.unit == "requests"
-    assert Quota("tokens", 100_000, kind="day", at_once=True) in [standing.quota for standing in limiter.standings("gpt")]
+    assert Quota("tokens", 100_000, kind="day") in [standing.quota for standing in limiter.standings("gpt")]
 
 
 @pytest.mark.parametrize(("zone", "east"), [(None, 0), ("Asia/Kolkata", 19_800), ("-08:00", -28_800)])
@@ -98,7 +98,9 @@ def test_invalid_day_settings_are_reported(settings, text):
 @pytest.mark.parametrize("wrapped", [False, True])
 def test_a_class_cannot_take_the_share_of_another(wrapped):
     address = f"127.0.0.1:{free_ports(1)[0]}"
-    owner, limiter = (Limiter({"gpt": Quota("requests", 100, 2.0)}, classes={"prod": 9, "batch": 1}) for _ in range(2))
+    # With the default wait, a rejected request would be served in the next window.
+    settings = {"classes": {"prod": 9, "batch": 1}, "wait": 0.02}
+    owner, limiter = (Limiter({"gpt": Quota("requests", 100, 2.0)}, **settings) for _ in range(2))
     for worker in (owner, limiter):
         worker.join(seeds=[address], listen=address, insecure=True)
     until(lambda: limiter.ready)

@@ -43,7 +43,7 @@ class Quota:
     1 to 12, default 4), "bucket" (refilled continuously, at most `burst` at once) or "day" (calendar days in
     `time_zone`, such as "Europe/Berlin"; UTC by default). `window` is in seconds; a day needs none. With
     `at_once=False`, or by default with `lost_pods="keep"`, a window of 20 minutes or more is released gradually.
-    Raises ValueError for what cannot be kept.
+    `==` ignores `at_once`. Raises ValueError for what cannot be kept.
     `burst` defaults to `amount`, or to less in a small limit that then serves more. A bucket of dollars requires it.
 
     Per-caller limits can also have the calendar kinds "week" (from Monday), "month" and "year", and the unit "usd".

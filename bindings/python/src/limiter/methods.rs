@@ -57,7 +57,17 @@ impl Limiter {
             let guarantees = guarantees.clone();
             limits.deployments.insert(
                 id,
-                Deployment { quotas, max_parallel_requests, mode, wait, edge, classes, guarantees, provider, takes_over },
+                Deployment {
+                    quotas,
+                    max_parallel_requests,
+                    mode,
+                    wait,
+                    edge,
+                    classes,
+                    guarantees,
+                    provider,
+                    takes_over,
+                },
             );
         }
 
@@ -267,7 +277,8 @@ impl Limiter {
             first_window,
             state_dir,
         };
-        if !self.has_own_preset && JoinArguments::default().read_preset().map_err(PyValueError::new_err)? != self.preset {
+        if !self.has_own_preset && JoinArguments::default().read_preset().map_err(PyValueError::new_err)? != self.preset
+        {
             return Err(PyValueError::new_err(
                 "QUOTUM_PRESET was set after this limiter was created. Set it earlier, or pass Limiter(..., preset=...)",
             ));

@@ -263,7 +263,8 @@ impl Limiter {
             deployment.takes_over = settings.takes_over();
         }
 
-        let membership = Membership::new(settings, &state.limits, starter);
+        let has_default_wait = self.wait.is_none() && !self.has_own_preset;
+        let membership = Membership::new(settings, &state.limits, has_default_wait, starter);
         let member = PerProcess::new(Member::start(&membership, state.limits.clone())?);
         Ok(Some(Joined { membership, member }))
     }

@@ -243,7 +243,8 @@ impl Book {
     pub(super) fn reserves_bound(&self, id: &str) -> bool {
         let served = self.configured.read().ignore_poison();
         let terms = served.deployments.get(id).and_then(|(declared, _)| declared.read_terms().ok());
-        terms.unwrap_or_default().with_preset(served.limiter.preset().unwrap_or_default()).reserve() == Some(Reserve::Bound)
+        terms.unwrap_or_default().with_preset(served.limiter.preset().unwrap_or_default()).reserve()
+            == Some(Reserve::Bound)
     }
 
     /// Returns the id and the value of each declared deployment that sets `reserve`.

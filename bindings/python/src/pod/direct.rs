@@ -30,8 +30,17 @@ impl Limits {
 
     pub(super) fn add_to(&self, builder: Builder) -> Result<Builder, String> {
         self.deployments.iter().try_fold(builder, |builder, (id, deployment)| {
-            let Deployment { quotas, max_parallel_requests, mode, wait, edge, classes, guarantees, takes_over, provider: _ } =
-                deployment;
+            let Deployment {
+                quotas,
+                max_parallel_requests,
+                mode,
+                wait,
+                edge,
+                classes,
+                guarantees,
+                takes_over,
+                provider: _,
+            } = deployment;
             let policy = Policy { mode: mode.parse()?, wait: *wait, edge: *edge, limit_id: None };
             if let Some(budget) = quotas.iter().find_map(Quota::budget) {
                 return Err(format!(

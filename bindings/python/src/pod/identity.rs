@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
+use std::time::Duration;
 
 use pyo3::exceptions::PyUserWarning;
 use pyo3::prelude::*;
@@ -18,6 +19,8 @@ use crate::settings::Settings;
 
 /// Bounds the search among a process's ancestors, whose ids can be reused while it runs.
 const MAX_ANCESTORS: usize = 64;
+
+const DEFAULT_WAIT_IN_IDENTITY: Duration = Duration::from_millis(20);
 
 const ADVICE: &str = "To share them with other programs, give all the same QUOTUM_STATE_DIR";
 
@@ -39,8 +42,9 @@ pub(crate) struct Membership {
 impl Membership {
     /// Determines the pod that a limiter joins. Limiters with the same `identity` share their limits.
     ///
-    /// `starter` is the process that started this one with `multiprocessing`.
-    pub(crate) fn new(settings: Settings, limits: &Limits, starter: Option<u32>) -> Self {
+    /// `starter` is the process that started this one with `multiprocessing`. `has_default_wait` says that the program
+    /// has set neither `wait` nor a preset.
+    pub(crate) fn new(settings: Settings, limits: &Limits, has_default_wait: bool, starter: Option<u32>) -> Self {
         let fleet = settings.fleet_identity();
         let pid = std::process::id();
         // With `forkserver`, the starter is the parent's parent.
@@ -63,7 +67,7 @@ impl Membership {
             ),
             // No setting identifies the pod, so group related processes that have the same limits.
             (true, None) => {
-                let deployments = serde_json::to_string(&limits.deployments).unwrap_or_default();
+                let deployments = describe(limits, has_default_wait);
                 let children_of = |parent: u32| format!("{fleet}\0parent {parent}\0{deployments}");
                 // This is the process's nth limiter with these limits. Among siblings, it shares only with their nth.
                 // The registration lets descendants find its pod.
@@ -108,6 +112,25 @@ pub(crate) fn warn_of_repeat(py: Python<'_>) -> PyResult<()> {
                     the limiter once, or call join(state_dir=...) with the same directory on each. If they are for \
                     separate accounts, ignore this warning.";
     PyErr::warn(py, &py.get_type::<PyUserWarning>(), message, 1)
+}
+
+/// Returns the part of a pod's identity that its limits determine.
+///
+/// Defaults are replaced by constants, so that a program's workers find each other even if their releases have different
+/// defaults.
+fn describe(limits: &Limits, has_default_wait: bool) -> String {
+    let mut deployments = limits.deployments.clone();
+    for deployment in deployments.values_mut() {
+        deployment.takes_over = false;
+        for quota in &mut deployment.quotas {
+            *quota = quota.without_default_release();
+        }
+        if has_default_wait {
+            deployment.wait = DEFAULT_WAIT_IN_IDENTITY;
+        }
+    }
+
+    serde_json::to_string(&deployments).unwrap_or_default()
 }
 
 fn hash(identity: &str) -> u64 {
