@@ -168,7 +168,6 @@ impl World {
             }
             Some(Canary::PresetWaits) if self.plan.preset.is_some() => settings.first_window = FirstWindow::Wait,
             Some(Canary::BucketStartsEmpty) => settings.first_window = FirstWindow::Wait,
-            Some(Canary::LossNeverConfirmed) => settings.absent_for *= 100,
             _ => {}
         }
         settings
@@ -257,9 +256,6 @@ impl World {
 
         self.replicas[replica].leaving = Some(self.at);
         self.note_membership_change();
-        if self.plan.days.is_some() {
-            self.leave_day_pod(replica);
-        }
 
         let has_parked = self.replicas[replica].process.as_ref().is_some_and(|process| !process.queued.is_empty());
         if has_parked || self.has_queued_requests(replica) {

@@ -7,7 +7,7 @@
 mod bursts;
 mod oracle;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::Micros;
 
@@ -21,8 +21,6 @@ pub(super) struct DayRun {
     disturbed: Option<Micros>,
     /// The last time at which a link between running pods was cut.
     cut: Option<Micros>,
-    /// The number of pods on the smaller side of that cut.
-    minority: usize,
     /// The last time at which a pod was joining, leaving, dead without confirmation, or running although declared dead.
     unsettled: Micros,
     crashed: Option<Micros>,
@@ -39,10 +37,8 @@ struct Day {
     largest: u64,
     /// With `first_window: admit`, the usage that was known only to pods which have ended.
     forgotten: u64,
-    /// The unspent quota with which pods left after they had been declared dead.
-    handed_late: u64,
-    /// For each release step, the fraction that both sides of a cut may have taken.
-    doubled: BTreeMap<u64, f64>,
+    /// The release steps that both sides of a cut may have taken, because a new pod gave up on its peers.
+    doubled: BTreeSet<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -52,10 +48,6 @@ struct Pod {
     since: Option<Micros>,
     /// Whether a peer declared it dead while it was cut off.
     is_written_off: bool,
-    /// Whether it has been cut off, ever since it started, from all pods that can know the earlier usage.
-    is_isolated: bool,
-    /// Its unspent quota by day when it began to leave, if it had been declared dead.
-    held: Vec<(u64, u64)>,
     /// The charges that its peers need not know yet.
     unheard: Vec<Charge>,
 }

@@ -102,32 +102,13 @@ impl World {
     /// Prepares for a process that is about to start. It reads the latest configuration.
     pub(in crate::fleet) fn start_day_pod(&mut self, slot: usize) {
         self.slot_versions.insert(slot, self.versions.len() - 1);
-        let is_isolated = self.live_pods().next().is_some();
-        self.days.pods.push(Pod { is_isolated, ..Pod::default() });
-    }
-
-    pub(in crate::fleet) fn leave_day_pod(&mut self, replica: usize) {
-        let Some(process) = &self.replicas[replica].process else { return };
-        if !self.days.pods[replica].is_written_off {
-            return;
-        }
-
-        let windows = process.limiter.with_ledger(|ledger, _| ledger.open_windows_of(DEPLOYMENT, self.plan.quotas[0]));
-        for (start, reserved, refunded, rights) in windows {
-            let day = start.unix_ms() * 1_000 / self.plan.window();
-            self.days.pods[replica].held.push((day, (rights + refunded).saturating_sub(reserved)));
-        }
+        self.days.pods.push(Pod::default());
     }
 
     pub(in crate::fleet) fn end_day_pod(&mut self, replica: usize) {
         self.observe_network();
         if !self.replicas[replica].left_gracefully {
             self.days.crashed = Some(self.at);
-        } else if self.days.pods[replica].is_written_off {
-            // The others may have taken over from this pod, and its transfers then count twice until they are taken back.
-            for (day, unspent) in self.days.pods[replica].held.drain(..) {
-                self.days.days.entry(day).or_default().handed_late += unspent;
-            }
         } else if self.is_connected_for(TAKEOVER_TICKS) {
             self.days.pods[replica].unheard.clear();
         }
@@ -139,21 +120,10 @@ impl World {
 
     /// Forgets the day's earlier usage if this pod is the last that can know it. The others then act as a new fleet.
     fn forget_unknown_usage(&mut self, ending: usize) {
-        let others: Vec<usize> = self.live_pods().filter(|other| *other != ending).collect();
-        let members = others.iter().map(|other| &self.days.pods[*other]).filter(|pod| pod.joined.is_some());
-        // With `keep`, an isolated pod does not take over the day.
-        if members.clone().any(|pod| !pod.is_isolated || self.keeps_shares()) {
-            return;
-        }
-
-        let number = self.day_at(self.at);
-        let own_charges = members.flat_map(|pod| &pod.unheard).filter(|charge| charge.day == number);
-        let known = own_charges.fold(0, |sum, charge| (sum + charge.reserved).saturating_sub(charge.refunded));
-        let today = self.today();
-        today.forgotten = (today.reserved - today.refunded).saturating_sub(known);
-
-        for other in others {
-            self.days.pods[other].is_isolated = false;
+        let has_member = self.live_pods().any(|other| other != ending && self.days.pods[other].joined.is_some());
+        if !has_member {
+            let today = self.today();
+            today.forgotten = today.reserved - today.refunded;
         }
     }
 
@@ -171,12 +141,7 @@ impl World {
             Note::Roster(RosterNote::GaveUp { .. }) => self.days.gave_up |= is_cut,
             Note::Roster(RosterNote::Gone { replica: dead, .. }) if is_cut => {
                 let dead = self.by_id[dead];
-                self.days.pods[dead].is_written_off |=
-                    self.plan.losses.lost_pods != LostPods::Failover && self.replicas[dead].serves();
-
-                // Fewer pods divide the next step, so the minority's shares are larger.
-                let members = self.live_pods().filter(|replica| self.replicas[*replica].serves()).count();
-                self.allow_shares_of_minority(members);
+                self.days.pods[dead].is_written_off |= self.replicas[dead].serves();
             }
             _ => {}
         }
@@ -248,19 +213,12 @@ impl World {
             from != to && self.links.is_cut(self.replicas[from].slot, self.replicas[to].slot, self.at)
         };
         let has_cut = running.iter().any(|from| running.iter().any(|to| is_cut(*from, *to)));
-        let apart_from =
-            |pod: &usize| running.iter().filter(|other| is_cut(*pod, **other) && is_cut(**other, *pod)).count();
-        let minority = running.iter().map(apart_from).min().unwrap_or(0);
-
-        for to in &running {
-            let is_reached = running.iter().any(|from| !self.days.pods[*from].is_isolated && !is_cut(*from, *to));
-            self.days.pods[*to].is_isolated &= !is_reached;
-        }
 
         if has_cut {
             self.days.cut = Some(self.at);
-            self.days.minority = minority;
-            self.allow_shares_of_minority(running.len());
+            if self.days.gave_up {
+                self.allow_next_step_twice();
+            }
         }
         self.days.gave_up &= has_cut;
 
@@ -277,19 +235,12 @@ impl World {
         }
     }
 
-    /// Allows the smaller side of the last cut to keep its shares of a step that so many `members` divide.
-    fn allow_shares_of_minority(&mut self, members: usize) {
-        let share = if self.keeps_shares() { 0.0 } else { self.days.minority as f64 / members.max(1) as f64 };
-        self.allow_twice(if self.days.gave_up { 1.0 } else { share.min(1.0) });
-    }
-
-    /// Allows a fraction of the next release step to be spent twice, if it is about to be divided.
-    fn allow_twice(&mut self, fraction: f64) {
+    /// Allows the next release step to be spent twice, if it is about to be divided.
+    fn allow_next_step_twice(&mut self) {
         let step_at = |at| (self.day_at(at), self.steps_at(self.day_at(at), at));
         let (day, step) = step_at(self.at + LEAD + self.ticks(5));
         if (day, step) != step_at(self.at) {
-            let doubled = self.days.days.entry(day).or_default().doubled.entry(step).or_default();
-            *doubled = doubled.max(fraction);
+            self.days.days.entry(day).or_default().doubled.insert(step);
         }
     }
 
@@ -369,12 +320,10 @@ impl World {
         let steps = self.steps_at(number, self.at + (self.plan.clock_range_ms + 1) * 1_000);
         let size_of_step = |step| self.released(day.largest, step) - self.released(day.largest, step - 1);
 
-        let doubled: u64 =
-            day.doubled.iter().map(|(step, part)| (size_of_step(*step) as f64 * part).ceil() as u64).sum();
+        let doubled: u64 = day.doubled.iter().map(|step| size_of_step(*step)).sum();
         let unheard =
             if self.keeps_shares() { 0 } else { self.lost_charges(number).map(|charge| charge.reserved).sum() };
         let forgotten = day.forgotten;
-        let handed_late = if self.keeps_shares() { 0 } else { day.handed_late };
 
         let used = day.reserved - day.refunded;
         let most = self.released(day.largest, steps);
@@ -384,11 +333,11 @@ impl World {
         };
 
         for (invariant, released) in [("a day stays within its limit", most), ("a lowered amount applies", agreed)] {
-            if used > released + unheard + doubled + forgotten + handed_late {
+            if used > released + unheard + doubled + forgotten {
                 self.oracle.violated(self.at, invariant, || {
                     format!(
                         "{used} used of {released} released, with allowances of {unheard} for unheard usage, {doubled} \
-                         for cuts, {forgotten} for forgotten usage and {handed_late} for late transfers"
+                         for cuts and {forgotten} for forgotten usage"
                     )
                 });
             }

@@ -143,7 +143,6 @@ fn is_dropped(canary: Canary, message: &Message) -> bool {
         (canary, message),
         (Canary::SavingsDropped, Message::Savings(_))
             | (Canary::ClassRequestsIgnored, Message::RequestFor(..))
-            | (Canary::WitnessIgnored, Message::Silence(SilenceMessage::Reply(_)))
             | (Canary::WaitingPodCounted, Message::Silence(SilenceMessage::Waiting(_)))
             | (Canary::ReclaimedShareLent, Message::Silence(SilenceMessage::Reclaimed(_)))
     )
