@@ -1,7 +1,8 @@
 //! What kind of data a part of a prompt carries.
 //!
 //! A part's `type` does not settle that, because LiteLLM and other gateways accept any file in the place of an image. A
-//! PDF and a text file are known by their first bytes. For other data, a MIME type beside it counts, and then the type in its data URL.
+//! PDF and a text file are known by their first bytes. For other data, a MIME type beside it counts, and then the type in
+//! its data URL.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD_NO_PAD_INDIFFERENT;
@@ -13,7 +14,10 @@ use super::pdf::Pdfs;
 const MAX_HEADER: usize = 256;
 
 /// The characters of base64 from which the kind of a file is judged. It is a multiple of four.
-const SAMPLE_LENGTH: usize = 256;
+const SAMPLE_LENGTH: usize = 2_048;
+
+/// The fewest characters of base64 that are taken for a text file.
+const MIN_TEXT_LENGTH: usize = 256;
 
 /// `%PDF` and half of the next byte, in base64.
 const PDF_SIGNATURE: &str = "JVBERi";
@@ -60,8 +64,39 @@ pub(super) struct Evidence {
 pub(super) struct Data {
     pub(super) evidence: Evidence,
     pub(super) pdfs: Pdfs,
-    /// The length of the base64 if the file is text, and otherwise 0.
-    pub(super) text_file: u64,
+    pub(super) text_file: TextFiles,
+}
+
+/// The inline files that are text.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct TextFiles {
+    /// The length of their base64.
+    pub(super) encoded: u64,
+    /// The bytes of prose that have about as many tokens.
+    pub(super) size: u64,
+}
+
+impl TextFiles {
+    /// Measures a file from its `start` in base64, if that is UTF-8 text that a model reads as it is.
+    fn measure(start: &str, encoded: u64) -> Option<Self> {
+        let sample = start.as_bytes().get(..start.len().min(SAMPLE_LENGTH) / 4 * 4)?;
+        if sample.len() < MIN_TEXT_LENGTH {
+            return None;
+        }
+
+        let mut buffer = [0; SAMPLE_LENGTH / 4 * 3];
+        let length = STANDARD_NO_PAD_INDIFFERENT.decode_slice(sample, &mut buffer).ok()?;
+        let sample = buffer.get(..length).filter(|sample| is_text(sample))?;
+
+        // Digits and punctuation have about twice the tokens of prose, and make up most of a table or a log.
+        let dense = sample.iter().filter(|byte| byte.is_ascii_digit() || byte.is_ascii_punctuation()).count();
+        let decoded = encoded / 4 * 3;
+        Some(Self { encoded, size: decoded + decoded * dense as u64 / sample.len() as u64 })
+    }
+
+    pub(super) fn plus(self, other: Self) -> Self {
+        Self { encoded: self.encoded.saturating_add(other.encoded), size: self.size.saturating_add(other.size) }
+    }
 }
 
 impl Data {
@@ -86,7 +121,7 @@ impl Data {
 
         let pdfs = if is_pdf { Pdfs::count(text, header_length) } else { Pdfs::default() };
         let length = text.length.unwrap_or(0).saturating_sub(header_length) as u64;
-        Self { evidence, pdfs, text_file: if is_text(content) { length } else { 0 } }
+        Self { evidence, pdfs, text_file: TextFiles::measure(content, length).unwrap_or_default() }
     }
 }
 
@@ -129,18 +164,11 @@ fn is_image(base64: &str) -> bool {
     is_webp || IMAGE_SIGNATURES.iter().any(|signature| base64.starts_with(signature))
 }
 
-/// Returns whether a file begins as UTF-8 text that a model reads as it is.
-fn is_text(base64: &str) -> bool {
-    let mut buffer = [0; SAMPLE_LENGTH / 4 * 3];
-    let sample = base64.as_bytes().get(..SAMPLE_LENGTH);
-    if sample.is_none_or(|sample| STANDARD_NO_PAD_INDIFFERENT.decode_slice(sample, &mut buffer).is_err()) {
-        return false;
-    }
-
+fn is_text(sample: &[u8]) -> bool {
     // The sample may end within a character.
-    let is_utf8 = str::from_utf8(&buffer).err().is_none_or(|error| error.error_len().is_none());
-    let has_control = buffer.iter().any(|byte| byte.is_ascii_control() && !byte.is_ascii_whitespace());
+    let is_utf8 = str::from_utf8(sample).err().is_none_or(|error| error.error_len().is_none());
+    let has_control = sample.iter().any(|byte| byte.is_ascii_control() && !byte.is_ascii_whitespace());
     // PDF, PostScript and RTF look like text, but most of their bytes are layout and pictures.
-    let is_layout = [&b"%PDF"[..], b"%!PS", b"{\\rtf"].iter().any(|signature| buffer.starts_with(signature));
+    let is_layout = [&b"%PDF"[..], b"%!PS", b"{\\rtf"].iter().any(|signature| sample.starts_with(signature));
     is_utf8 && !has_control && !is_layout
 }

@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use super::conversation::{self, Conversation, NewSizes, Role};
 use super::fields::Fields;
 use super::image::{Detail, ImageTokens, Images};
-use super::inline::{Data, Evidence, Media};
+use super::inline::{Data, Evidence, Media, TextFiles};
 use super::json::{Text, Token, Tokens};
 use super::pdf::Pdfs;
 use super::text::{BOOL_BYTES, FLOAT_BYTES, INTEGER_BYTES};
@@ -34,8 +34,8 @@ pub struct Prompt {
     pub(super) files: u64,
     /// Those of the files whose pages have been counted.
     pub(in crate::layer) pdfs: Pdfs,
-    /// The bytes of base64 of those files that are text.
-    pub(super) text_files: u64,
+    /// Those of the files that are text.
+    pub(super) text_files: TextFiles,
     pub(in crate::layer) images: Images,
     /// Number of parts whose content is stored at the upstream.
     pub(super) unseen: u32,
@@ -96,13 +96,13 @@ impl Prompt {
     pub(in crate::layer) fn sizes(&self) -> Sizes {
         let unseen = (u64::from(self.unseen) + u64::from(self.searches)) * UNSEEN_TOKENS;
         let text = self.text.saturating_add(self.text_in_files());
-        Sizes { tokens: self.tokens, of: [text, 0, self.files.saturating_sub(self.text_files), unseen] }
+        Sizes { tokens: self.tokens, of: [text, 0, self.files.saturating_sub(self.text_files.encoded), unseen] }
     }
 
-    /// Returns the decoded bytes of the files that are text. They are estimated like any other text.
+    /// Returns the size of the files that are text. They are estimated like any other text.
     pub(in crate::layer) fn text_in_files(&self) -> u64 {
         // A string that looks like such a file is none in a part of another type.
-        self.text_files.min(self.files) / 4 * 3
+        self.text_files.size.min(self.files.saturating_mul(2))
     }
 
     /// Returns the sum of two parts.
@@ -113,7 +113,7 @@ impl Prompt {
             tokens: self.tokens.saturating_add(other.tokens),
             files: self.files.saturating_add(other.files),
             pdfs: self.pdfs.plus(other.pdfs),
-            text_files: self.text_files.saturating_add(other.text_files),
+            text_files: self.text_files.plus(other.text_files),
             images: self.images.plus(other.images),
             unseen: self.unseen.saturating_add(other.unseen),
             spare: self.spare.saturating_add(other.spare),

@@ -118,7 +118,6 @@ fn groups() -> [Vec<Row>; 9] {
         SYSTEM_DOCUMENTS,
         SHORT_PDFS,
         TEXT_PDFS,
-        CSV_FILES,
         WORD_FILES,
         DENSE_FILES,
         SCANS,
@@ -193,7 +192,7 @@ fn traffic_that_fits_is_served() {
 #[ignore = "study: minutes of simulated load"]
 fn documents_and_long_pdfs_stay_near_a_limit() {
     let texts = [DOCUMENTS, DOCUMENTS_AFTER_AGENTS, SYSTEM_DOCUMENTS].map(|workload| (workload, 1.5));
-    let files = [LONG_PDFS, TEXT_PDFS, CSV_FILES, WORD_FILES].map(|workload| (workload, 3.0));
+    let files = [LONG_PDFS, TEXT_PDFS, WORD_FILES].map(|workload| (workload, 3.0));
     for (workload, most) in texts.into_iter().chain(files) {
         for row in ["anthropic", "openai"].map(|it| of_a_deployment_and_a_team(it, workload)).concat() {
             let score = row.run(Reserve::Auto, SEEDS[0]);

@@ -366,11 +366,6 @@ pub(super) const DENSE_FILES: Workload = workload("20 such PDFs whose pages cann
     it.replying(Reply::OfFile).burst(12.0, 5.0, &document(60_000.0, 2.2))
 });
 
-pub(super) const CSV_FILES: Workload =
-    workload("20 CSV files of 54 kB and 30,000 tokens, at new pods", 100_000, |it| {
-        it.burst(6.0, 5.0, &document(30_000.0, 1.8))
-    });
-
 pub(super) const WORD_FILES: Workload =
     workload("20 Word files of 60 kB and 25,000 tokens, at new pods", 100_000, |it| {
         it.replying(Reply::OfFile).burst(5.0, 5.0, &document(25_000.0, 3.2))

@@ -7,7 +7,6 @@ use super::{Charge, Day, Pod};
 use crate::Micros;
 use crate::catalogue::EPOCH_MS;
 use crate::fault::Fault;
-use crate::fleet::DEPLOYMENT;
 use crate::fleet::queue::Event;
 use crate::fleet::replica::Flight;
 use crate::fleet::world::World;

@@ -158,11 +158,26 @@ fn text_file_is_estimated_as_text_and_keeps_its_bound() {
 
             let [text, _, files, _] = prompt.sizes().of;
             let decoded = length / 4 * 3;
-            assert!((decoded..decoded + 2 * OVERHEAD).contains(&text) && files < 2 * OVERHEAD, "{case}");
+            assert!(
+                (decoded..decoded + decoded / 100 + 2 * OVERHEAD).contains(&text) && files < 2 * OVERHEAD,
+                "{case}"
+            );
             assert!(u64::from(prompt.new[0]) >= decoded, "it must be new to the provider's cache. {case}");
             assert!(prompt.bound("m") >= length, "{case}");
         }
     }
+}
+
+#[test]
+fn table_of_numbers_is_estimated_at_twice_the_size_of_prose() {
+    let (api, _, shape) = SHAPES.iter().find(|(_, purpose, _)| *purpose != Picture).unwrap();
+    let size_per_byte = |row: &str| {
+        let (prompt, length) = read(*api, shape, "text/plain", row.repeat(200).as_bytes());
+        prompt.sizes().of[0] as f64 / (length / 4 * 3) as f64
+    };
+
+    assert!((1.9..2.05).contains(&size_per_byte("00017,34632,00527\n")));
+    assert!((1.0..1.1).contains(&size_per_byte("The pods share one limit, and count it together.\n")));
 }
 
 #[test]
