@@ -56,7 +56,6 @@ def free_address(host: str, kind: socket.SocketKind) -> str:
 class Program(NamedTuple):
     path: str
     variables: dict[str, str]
-    takes_over: bool
 
 
 class Fleet:

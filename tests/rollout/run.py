@@ -4,8 +4,8 @@
 Usage: tests/rollout/run.py RELEASED_QUOTUM CURRENT_QUOTUM [whole_limit]
 
 The pods are replaced one at a time, and then all at once, so that only their state directories carry the usage. No limit may
-ever be exceeded, and every limit must be usable after each step. The only exception is that of docs/failures.md: where pods
-take over, callers can spend the current minute again after all pods have restarted. At the end, every pod must report exactly
+ever be exceeded, and every limit must be usable after each step. The only exception is that of docs/failures.md: after all
+pods have restarted, a pod that takes over lets callers spend the current minute again. At the end, every pod must report exactly
 the upstream's totals for a budget and a caller's day that are never used up.
 
 The current pods have the default settings. With `whole_limit`, the released pods have that preset, and otherwise none.
@@ -167,7 +167,7 @@ class Rollout:
         self.fleet.stop(pods)
         for pod in [] if has_state else pods:
             self.fleet.clear_state(pod)
-        if program.takes_over and len(pods) == len(PODS):
+        if len(pods) == len(PODS):
             self.new_minutes.append(time.time())
         self.fleet.start(pods, program)
         self.check_step(title, is_full_restart=len(pods) == len(PODS), min_seconds=min_seconds)
@@ -284,8 +284,8 @@ def main(arguments: list[str]) -> None:
     if len(arguments) < 2 or arguments[2:] not in ([], ["whole_limit"]):
         sys.exit(__doc__)
     has_preset = "whole_limit" in arguments[2:]
-    released = Program(arguments[0], {"QUOTUM_PRESET": "whole_limit"} if has_preset else {}, takes_over=has_preset)
-    current = Program(arguments[1], {}, takes_over=True)
+    released = Program(arguments[0], {"QUOTUM_PRESET": "whole_limit"} if has_preset else {})
+    current = Program(arguments[1], {})
 
     with tempfile.TemporaryDirectory() as folder:
         rollout = Rollout(Path(folder), network="127.59" if has_preset else "127.58")

@@ -119,7 +119,7 @@ impl Row {
             fleet.policy.edge = Policy::default().edge;
             fleet.policy.wait = self.wait.unwrap_or(fleet.policy.wait);
             if !self.waits {
-                fleet.policy.wait = Policy::default().wait;
+                fleet.policy.wait = Duration::from_millis(20);
             }
         });
         simulation.key = self.is_of_key.then(|| Key::new(&simulation.fleet, self.quota()).with(self.overruns));

@@ -168,7 +168,7 @@ impl Setup {
             |fleet| {
                 fleet.second_quota = second;
                 if self.routing != Routing::Nothing {
-                    fleet.policy.wait = Policy::default().wait;
+                    fleet.policy.wait = Duration::from_millis(20);
                 }
                 fleet.policy.edge = Policy::default().edge;
             },
