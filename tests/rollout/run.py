@@ -5,8 +5,8 @@ Usage: tests/rollout/run.py RELEASED_QUOTUM CURRENT_QUOTUM [whole_limit]
 
 The pods are replaced one at a time, and then all at once, so that only their state directories carry the usage. No limit may
 ever be exceeded, and every limit must be usable after each step. The only exception is that of docs/failures.md: after all
-pods have restarted, a pod that takes over lets callers spend the current minute again. At the end, every pod must report exactly
-the upstream's totals for a budget and a caller's day that are never used up.
+pods have restarted, a pod that takes over lets callers spend the current minute again. At the end, every pod must report
+exactly the upstream's totals for a budget and a caller's day that are never used up.
 
 The current pods have the default settings. With `whole_limit`, the released pods have that preset, and otherwise none.
 """
@@ -217,7 +217,9 @@ class Rollout:
             for account in accounts(limit, self.steps):
                 measured = self.measure(limit, account)
                 assert measured <= limit.allowed, (
-                    f"the upstream counts {measured} for {account}, but the limit is {limit.allowed}"
+                    f"the upstream counts {measured} for {account}, but the limit is {limit.allowed}. "
+                    f"Its latest requests arrived at {[each.arrived for each in self.upstream.of(account)[-30:]]}. "
+                    f"All pods restarted at {self.new_minutes}."
                 )
         assert not self.fleet.errors, "\n".join(self.fleet.errors[:10])
 

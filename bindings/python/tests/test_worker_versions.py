@@ -132,7 +132,8 @@ def test_the_owner_rejects_a_worker_of_another_version_and_logs_it_once(fleet, f
         assert owner.acquire("gpt", 900).tokens == 900
 
 
-def test_the_callback_rejects_requests_beside_another_version_and_then_succeeds_it(fleet, capfd):
+def test_the_callback_rejects_requests_beside_another_version_and_then_succeeds_it(fleet, capfd, monkeypatch):
+    monkeypatch.setenv("QUOTUM_LOST_PODS", "keep")
     in_a_window_with(20.0)
     pod = Pod()
     with other_owner(socket_name(fleet), {}):
