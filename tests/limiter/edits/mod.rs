@@ -129,6 +129,22 @@ impl Case {
         Ok(())
     }
 
+    /// Returns whether docs/guarantees-reference.md or docs/failures.md allows the sum of the limits before and after.
+    fn may_add_up(self) -> bool {
+        let takes_over = self.lost_pods != LostPods::Keep;
+        let is_short = self.kind.quota(AMOUNT).window().duration().as_secs() <= 60;
+        match (self.owner, self.method, self.edit) {
+            // A long fixed window that replaces a short one counts from zero.
+            (Owner::Deployment, Method::Reload, Edit::Kind(new)) => {
+                takes_over && is_short && matches!(new, Kind::Hour | Kind::Day | Kind::DayAtOnce | Kind::DayElsewhere)
+            }
+            (_, _, Edit::Kind(_)) => true,
+            // Callers' short windows are not stored.
+            (Owner::Caller, Method::Restart, _) => takes_over && is_short,
+            _ => false,
+        }
+    }
+
     fn keeps_spent_quota(self) -> Result<(), String> {
         let mut pods = self.start();
         let (began, [before, after]) = (pods.fleet.now_ms, self.quotas());
@@ -136,10 +152,7 @@ impl Case {
         pods.apply(&after, self.method);
         let total = spent + pods.drain(100);
         let [old, new] = [before[0], after[0]].map(|quota| most(quota, began, pods.fleet.now_ms));
-        // The guarantees allow the sum of two kinds of window, except when a deployment is reloaded.
-        let may_add_up =
-            matches!(self.edit, Edit::Kind(_)) && (self.owner, self.method) != (Owner::Deployment, Method::Reload);
-        let allowed = if may_add_up { old + new } else { old.max(new) };
+        let allowed = if self.may_add_up() { old + new } else { old.max(new) };
         if spent > 0 && total <= allowed {
             Ok(())
         } else {

@@ -17,16 +17,19 @@ fn left_after(amounts: &[u64], kind: Kind, count: usize, lost_pods: LostPods) ->
 }
 
 #[test]
-fn restart_with_another_amount_leaves_what_the_smaller_one_would() {
+fn restart_with_another_amount_keeps_the_usage() {
     for (kind, count) in
         crate::size::cases([(Kind::Day, 3), (Kind::Day, 1), (Kind::DayAtOnce, 3), (Kind::DayAtOnce, 1)])
     {
         for lost_pods in crate::size::cases(LOST_PODS) {
             for amounts in [&[900, 2_000][..], &[2_000, 900], &[900, 2_000, 900], &[2_000, 2_000, 900]] {
-                let expected = left_after(&vec![900; amounts.len()], kind, count, lost_pods);
+                // Only a takeover makes a larger amount usable in the running day.
+                let applied = if lost_pods == LostPods::Keep { 900 } else { amounts[amounts.len() - 1] };
+                let expected = left_after(&vec![applied; amounts.len()], kind, count, lost_pods);
                 let left = left_after(amounts, kind, count, lost_pods);
-                // Each pod rounds its part up.
-                let is_expected = expected > 0 && (expected..expected + count as u64).contains(&left);
+                // Each pod rounds its part up. A takeover leaves a gap of under 1% of the amount.
+                let gap = if lost_pods == LostPods::Keep { 0 } else { applied / 100 - 1 };
+                let is_expected = expected > gap && (expected - gap..expected + count as u64).contains(&left);
                 assert!(
                     is_expected,
                     "{left} instead of {expected}: {amounts:?}, {kind:?}, {count} pods, {lost_pods:?}"
@@ -70,7 +73,7 @@ fn a_rollout_does_not_count_usage_twice_against_a_lower_amount() {
         pods.apply(&day(900), Method::Restart);
         let left = pods.drain(1);
         // A takeover leaves a gap of under 1% of the amount.
-        let least = if lost_pods == quotum::ledger::LostPods::Keep { 600 } else { 600 - 8 };
+        let least = if lost_pods == LostPods::Keep { 600 } else { 600 - 8 };
         assert!((least..603).contains(&left), "{left} with {lost_pods:?}");
     }
 }
