@@ -182,7 +182,7 @@ fn config_text(plan: &Plan, http: &Http, canary: Option<Canary>) -> String {
     let quota = plan.quotas[0];
     let amount = if canary == Some(Canary::ExcessOfAllowed) { quota.amount() * 11 / 10 } else { quota.amount() };
     let window = match quota.kind() {
-        WindowKind::Day { .. } => "kind: { day: { time_zone: UTC } }".into(),
+        WindowKind::Day { .. } => format!("kind: {{ day: {{ time_zone: UTC }} }}, at_once: {}", quota.is_at_once()),
         _ => format!("window: {}", ms(quota.window().duration())),
     };
     let provider = http.provider.map(|provider| format!("provider: {}", provider.name));

@@ -120,6 +120,7 @@ impl Fleet {
         );
         let config = format!(
             "proxy: {{ callers_file: {path:?}, forward_proxy: none, linger: 200ms }}\n\
+             gossip: {{ lost_pods: keep }}\n\
              deployments: [{{ model: m, upstream: 'http://upstream/v1', tokenizer: bytes, wait: 2s, \
              classes: {{ prod: 7, batch: 3 }}, max_parallel_requests: {slots}, price: {{ input: 0, output: {PRICE} }}, \
              limits: [{}, {{ unit: usd, amount: 1000, kind: month }}] }}]\n",
@@ -139,6 +140,7 @@ impl Fleet {
         let config = source.load().unwrap_or_else(|error| panic!("the generated configuration is invalid: {error}"));
         let builder = quotum::server::builder(&config.deployments).clock(self.log.time).seed(rng.next());
         let limiter = builder.build().expect("the limits are valid");
+        limiter.set_lost_pods(config.gossip.lost_pods);
         limiter.with_ledger(|ledger, now| self.state().logs.entry(pod).or_default().open(ledger, now));
         let (wire, addr) = (Wire::default(), directory::address(pod));
         let list = Vec::from_iter((0..self.plan.slots).map(directory::address));
