@@ -64,7 +64,6 @@ pub(crate) enum Canary {
     KeepIgnored,
     NamesMerged,
     EmptyNameTrusted,
-    HistoryWithoutUsage,
     CoverageClaimed,
     CoverageNotInherited,
     BucketReplaced,
@@ -427,7 +426,6 @@ impl Canary {
         (Self::NamesMerged, "sites-names-merged", "a silent site's pods count as absent", "sites-keep"),
         (Self::EmptyNameTrusted, "sites-empty-name", "a new pod does not wait for an empty name", "sites-keep"),
         // Bugs in the history of long windows.
-        (Self::HistoryWithoutUsage, "days-history-empty", "fetched usage counts as refunded", "days"),
         (Self::CoverageClaimed, "days-coverage-claimed", "a pod claims to know all earlier usage", "days"),
         (Self::CoverageNotInherited, "days-coverage-lost", "a new pod never adopts a peer's coverage", "days"),
         // Bugs in keeping a bucket's tokens.

@@ -48,6 +48,7 @@ impl Preset {
         LostPods::default_for(self == Self::WholeLimit, first_window)
     }
 
+    #[cfg_attr(not(any(feature = "cluster", feature = "tower")), allow(dead_code))]
     pub(crate) const fn values(self) -> Values {
         match self {
             Self::WholeLimit => Values {

@@ -15,7 +15,7 @@ pub(super) fn corrupt(canary: Canary, message: &mut Message) {
         (Canary::CoverageNotInherited, HistoryMessage::Summary(summary)) => {
             summary.coverage.since = Timestamp::from_unix_ms(u64::MAX);
         }
-        (Canary::HistoryWithoutUsage | Canary::TakeoverForgetsDeparted, HistoryMessage::Page { rows, .. }) => {
+        (Canary::TakeoverForgetsDeparted, HistoryMessage::Page { rows, .. }) => {
             for (_, [reserved, refunded]) in rows {
                 *refunded = *reserved;
             }
