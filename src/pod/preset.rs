@@ -86,9 +86,13 @@ impl Choices {
     /// config's author does not see.
     pub(crate) fn warnings(&self, preset: Preset, env: Environment<'_>) -> Vec<String> {
         let name = preset.name();
-        // A variable is the ordinary way to change a default. It is suspect only beside a preset that promises more.
-        let differences = self.differences(preset).filter(|_| preset != Preset::default());
-        let overriding = differences.filter_map(|Difference { setting, value, of_preset }| {
+
+        // A variable is the ordinary way to change a default, so only one that weakens `never_exceed` gets a warning.
+        let differences = match preset {
+            Preset::WholeLimit => Vec::new(),
+            Preset::NeverExceed => self.differences(preset).collect(),
+        };
+        let overriding = differences.into_iter().filter_map(|Difference { setting, value, of_preset }| {
             let variable = format!("QUOTUM_{}", setting.to_ascii_uppercase());
             (env(&variable)? == value).then(|| {
                 format!(
