@@ -1,6 +1,6 @@
 # kubectl apply -k deploy/
 #
-# The proxy with operators' keys. For one with a callers file, use recommended/proxy (docs/kubernetes.md).
+# The proxy with a plain list of clients' API keys. For one with a callers file, use recommended/proxy (docs/kubernetes.md).
 #
 # First create gossip.key (openssl rand -hex 32), credentials (one API key per line) and upstream.env
 # (UPSTREAM_API_KEY=...). Set your image below, and put your deployments and limits into chart/quotum.yaml.
@@ -9,7 +9,7 @@ apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
   - base
-# From Kubernetes 1.27, uncomment the next two lines. The third gives each pod a persistent volume (docs/kubernetes.md).
+# From Kubernetes 1.27, uncomment the next two lines. The third gives each pod a persistent volume, which budgets need.
 #components:
 #  - spread
 #  - persistent
@@ -23,14 +23,14 @@ secretGenerator:
       - gossip.key
   - name: quotum-proxy
     files:
-      - credentials # Operators' keys, which can reset any budget.
-      # Callers' keys. Also set proxy.callers_file to /etc/quotum/proxy/callers.yaml.
+      - credentials
+      # Keys with limits of their own. Also set proxy.callers_file to /etc/quotum/proxy/callers.yaml.
       # - callers.yaml
   - name: quotum-upstream
     envs:
       - upstream.env
 # Pods reload the configuration, gossip key and credentials while they run. A hash suffix in the names would
-# restart them on every change.
+# restart them on every change, and `kubectl rollout undo` would restore revoked keys.
 generatorOptions:
   disableNameSuffixHash: true
   labels:

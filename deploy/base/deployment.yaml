@@ -87,6 +87,9 @@ spec:
               value: quotum-headless:7946
             - name: QUOTUM_GOSSIP_KEY_FILE
               value: /etc/quotum/gossip/gossip.key
+            # The key with which Prometheus reads the metrics of teams. deploy/monitoring creates its Secret.
+            - name: QUOTUM_METRICS_CREDENTIALS_FILE
+              value: /etc/quotum/metrics/key
             # After SIGTERM, the pod keeps serving for QUOTUM_LINGER while the Service stops routing to it.
             # It then waits up to QUOTUM_DRAIN for requests in flight.
             - name: QUOTUM_LINGER
@@ -148,6 +151,9 @@ spec:
             - name: proxy
               mountPath: /etc/quotum/proxy
               readOnly: true
+            - name: metrics
+              mountPath: /etc/quotum/metrics
+              readOnly: true
             - name: state
               mountPath: /var/lib/quotum
       volumes:
@@ -162,7 +168,12 @@ spec:
           secret:
             secretName: quotum-proxy
             defaultMode: 288 # 0440
-        # In memory, so that writes never wait for a disk. It lasts as long as the pod.
+        - name: metrics
+          secret:
+            secretName: quotum-metrics
+            defaultMode: 288
+            optional: true
+        # In memory, so that writes never wait for a disk. It lasts as long as the pod, so budgets need deploy/persistent.
         - name: state
           emptyDir:
             medium: Memory

@@ -1,5 +1,8 @@
-# With these defaults, a gossip key, credentials and upstream keys, the chart renders the same objects as
+# With these defaults, the Secrets quotum-gossip and quotum-proxy, and upstream keys, the chart renders the same objects as
 # `kubectl apply -k deploy/` with deploy/spread, and the config check. tests/manifests/run checks that.
+
+# You create the Secrets with keys that let someone in, and name them in the existingSecret values. They are not part of
+# the release, so `helm rollback` cannot restore a revoked key.
 
 # As a dependency, the chart also accepts `enabled`, for the parent's `condition: quotum.enabled`.
 
@@ -21,11 +24,11 @@ replicas: 3
 # Default: the example quotum.yaml in this chart.
 config: ""
 
-# Checks config and callers.file in a Job before each install and upgrade, which fails if they are invalid.
-# Argo CD runs the same Job before each sync. Not used with embedded.enabled. Turn it off in these two cases:
+# Checks config and the callers file in a Job before each install and upgrade, which fails if they are invalid.
+# Argo CD runs the same Job before each sync. There is no Job with embedded.enabled. Turn it off in these two cases:
 # - You pipe `helm template` into `kubectl apply`.
-# - You install a parent chart for the first time, and that chart creates the pods' pull secret, priority class or
-#   service account. The Job would run before those objects exist.
+# - The same release or sync creates the pods' pull secret, priority class or service account, or the Secret of callers
+#   or monitoring, and that object does not exist yet. The Job would run before it does.
 configCheck:
   enabled: true
 
@@ -42,20 +45,17 @@ gossip:
   otherSites: []
   #  - seed: west-headless.quotum.svc.clusterset.local:7946 # A DNS name that lists that site's pods, and no others.
   #    cidrs: [10.2.0.0/16] # Its pods' address ranges, from which the NetworkPolicy admits gossip.
-  # Gossip keys, one per line, each of 64 hex digits: openssl rand -hex 32. An install needs key or existingSecret.
-  # An upgrade without a key keeps the installed one; SECURITY.md describes rotation.
-  key: ""
-  existingSecret: "" # A Secret with the entry gossip.key.
+  # Required. A Secret with the entry gossip.key, which has 64 hex digits: openssl rand -hex 32. SECURITY.md describes rotation.
+  existingSecret: ""
 
+# Clients' API keys without limits of their own. Optional if there is a callers file.
+# config must have, under proxy: credentials_file: /etc/quotum/proxy/credentials
 proxy:
-  # Operators' API keys, one per line, which can reset any budget. Optional if there is a callers file.
-  credentials: ""
-  existingSecret: "" # A Secret with the entry credentials.
+  existingSecret: "" # A Secret with the entry credentials, which has one key per line.
 
-# API keys and their limits: --set-file callers.file=callers.yaml
+# Clients' API keys and their limits.
 # config must have, under proxy: callers_file: /etc/quotum/callers/callers.yaml
 callers:
-  file: ""
   existingSecret: "" # A Secret with the entry callers.yaml.
 
 # HTTPS on the proxy port: --set-file tls.certificate=tls.crt --set-file tls.key=tls.key
@@ -91,7 +91,7 @@ resources:
 # persistence.enabled. docs/operating.md explains how to size both.
 stateSizeLimit: 64Mi
 
-# A persistent volume for each pod, so that long per-caller limits and budgets survive the loss of all pods.
+# A persistent volume for each pod. Budgets need it, and with it long per-caller limits survive the loss of all pods.
 # The pods then form a StatefulSet. Read docs/kubernetes.md before you change this in an existing release.
 persistence:
   enabled: false
@@ -106,6 +106,7 @@ service:
 # a pod on a lost node or in a crash loop then keeps its share of budgets until an operator acts.
 discovery: "" # kubernetes | dns. Default: kubernetes, or dns with gossip.otherSites.
 
+# Not used with embedded.enabled.
 networkPolicy:
   enabled: true
   # The clients of each port, in the format of a NetworkPolicy's `from`.
@@ -126,9 +127,12 @@ autoscaling:
 monitoring:
   enabled: false
   labels: {} # Labels that your Prometheus selects, such as release: prometheus.
+  # A Secret with the entry key, which can only read metrics. Without it, Prometheus gets no metrics of teams.
+  # With embedded.enabled, your pods must mount the same Secret.
+  existingSecret: ""
 
 # For your own pods that embed quotum, such as LiteLLM's. Installs no proxy, only the headless Service,
-# the gossip key, the environment variables, the NetworkPolicy and the Role.
+# the environment variables and the Role. Your pods mount the Secrets themselves.
 embedded:
   enabled: false
   podLabels:

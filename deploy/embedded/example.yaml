@@ -39,9 +39,12 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: status.podIP
-            # Preserves the current windows when the container restarts in its pod.
+            # Preserves the current windows when the container restarts in its pod. Budgets need a persistent volume here.
             - name: QUOTUM_STATE_DIR
               value: /var/lib/quotum
+            # The key with which Prometheus reads the metrics of teams. deploy/monitoring creates its Secret.
+            - name: QUOTUM_METRICS_CREDENTIALS_FILE
+              value: /etc/quotum/metrics/key
           # A pod that its fleet has declared dead gets no quota until it restarts. Uncomment these lines, which open
           # the admin port, or let your own liveness probe check /livez too, as ../litellm/callback.yaml does.
           # The credentials file needs the Secret quotum-admin (docs/kubernetes.md, "Monitoring").
@@ -60,6 +63,9 @@ spec:
             - name: quotum-admin
               mountPath: /etc/quotum/admin
               readOnly: true
+            - name: quotum-metrics
+              mountPath: /etc/quotum/metrics
+              readOnly: true
             - name: quotum-state
               mountPath: /var/lib/quotum
       volumes:
@@ -70,6 +76,11 @@ spec:
         - name: quotum-admin
           secret:
             secretName: quotum-admin
+            defaultMode: 288
+            optional: true
+        - name: quotum-metrics
+          secret:
+            secretName: quotum-metrics
             defaultMode: 288
             optional: true
         - name: quotum-state

@@ -1,6 +1,5 @@
 # For your own pods that embed quotum, such as LiteLLM with the callback. Creates the headless Service, the
-# gossip key, the environment variables, a NetworkPolicy and a service account that may watch pods. It does not run
-# the proxy.
+# gossip key, the environment variables and a service account that may watch pods. It does not run the proxy.
 #
 #   openssl rand -hex 32 > deploy/embedded/gossip.key
 #   kubectl apply -k deploy/embedded
@@ -11,7 +10,6 @@ apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
   - service-headless.yaml
-  - networkpolicy.yaml
   - serviceaccount.yaml
   - rbac.yaml
 configMapGenerator:

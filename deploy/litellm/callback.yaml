@@ -67,6 +67,9 @@ gateway:
     # Preserves the current windows when the container restarts in its pod.
     - name: QUOTUM_STATE_DIR
       value: /var/lib/quotum
+    # The key with which Prometheus reads the metrics of teams. deploy/monitoring creates its Secret.
+    - name: QUOTUM_METRICS_CREDENTIALS_FILE
+      value: /etc/quotum/metrics/key
     # The status page, for kubectl port-forward. To let Prometheus scrape it, follow "Add monitoring" in the guide.
     - { name: QUOTUM_ADMIN_LISTEN, value: "127.0.0.1:9090" }
   # Stops a rollout if a model's settings are invalid. The callback would start, and reject that model's requests.
@@ -92,6 +95,7 @@ gateway:
         - { name: gateway-config, mountPath: /app/config, readOnly: true }
         - { name: quotum-gossip, mountPath: /etc/quotum/gossip, readOnly: true }
         - { name: quotum-admin, mountPath: /etc/quotum/admin, readOnly: true }
+        - { name: quotum-metrics, mountPath: /etc/quotum/metrics, readOnly: true }
         - { name: quotum-state, mountPath: /var/lib/quotum }
   # Checks LiteLLM, and also restarts a pod that its fleet has declared dead, which would get no more quota.
   livenessProbe:
@@ -114,8 +118,10 @@ gateway:
   volumeMounts:
     - { name: quotum-gossip, mountPath: /etc/quotum/gossip, readOnly: true }
     - { name: quotum-admin, mountPath: /etc/quotum/admin, readOnly: true }
+    - { name: quotum-metrics, mountPath: /etc/quotum/metrics, readOnly: true }
     - { name: quotum-state, mountPath: /var/lib/quotum }
   volumes:
     - { name: quotum-gossip, secret: { secretName: quotum-gossip, defaultMode: 288 } } # 0440
     - { name: quotum-admin, secret: { secretName: quotum-admin, defaultMode: 288, optional: true } }
+    - { name: quotum-metrics, secret: { secretName: quotum-metrics, defaultMode: 288, optional: true } }
     - { name: quotum-state, emptyDir: { medium: Memory, sizeLimit: 64Mi } }

@@ -70,6 +70,9 @@ gateway:
           valueFrom: { fieldRef: { fieldPath: status.podIP } }
         - name: QUOTUM_STATE_DIR
           value: /var/lib/quotum
+        # The key with which Prometheus reads the metrics of teams. deploy/monitoring creates its Secret.
+        - name: QUOTUM_METRICS_CREDENTIALS_FILE
+          value: /etc/quotum/metrics/key
         # The gateway shares the loopback interface, so a local request does not prove an operator.
         - name: QUOTUM_ADMIN_CREDENTIALS_FILE
           value: /etc/quotum/admin/key
@@ -102,9 +105,11 @@ gateway:
         - { name: quotum-config, mountPath: /etc/quotum/config, readOnly: true }
         - { name: quotum-admin, mountPath: /etc/quotum/admin, readOnly: true }
         - { name: quotum-gossip, mountPath: /etc/quotum/gossip, readOnly: true }
+        - { name: quotum-metrics, mountPath: /etc/quotum/metrics, readOnly: true }
         - { name: quotum-state, mountPath: /var/lib/quotum }
   volumes:
     - { name: quotum-config, configMap: { name: quotum } }
     - { name: quotum-admin, secret: { secretName: quotum-admin } }
     - { name: quotum-gossip, secret: { secretName: quotum-gossip } }
+    - { name: quotum-metrics, secret: { secretName: quotum-metrics, optional: true } }
     - { name: quotum-state, emptyDir: { medium: Memory, sizeLimit: 64Mi } }

@@ -1,4 +1,4 @@
-# Scrapes the pods of deploy/envoy.
+# Scrapes the pods of deploy/envoy. The rate limit service has no metrics of teams, so its monitors send no key.
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:

@@ -1,4 +1,5 @@
-# kubectl apply -k deploy/monitoring
+#   openssl rand -hex 32 > deploy/monitoring/metrics.key
+#   kubectl apply -k deploy/monitoring
 #
 # Scrapes the proxy, sidecars, LiteLLM's callback and Envoy's rate limit service in this namespace, and adds the alert
 # rules and a dashboard.
@@ -9,3 +10,11 @@ resources:
   - ../chart/monitoring
   - envoy.yaml
   - litellm.yaml
+# The key with which Prometheus reads the metrics of teams. It can do nothing else, and running pods pick it up.
+# The operator ignores a monitor whose Secret is missing, so both are applied together.
+secretGenerator:
+  - name: quotum-metrics
+    files:
+      - key=metrics.key
+generatorOptions:
+  disableNameSuffixHash: true

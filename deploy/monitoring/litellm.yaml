@@ -13,6 +13,8 @@ spec:
     - port: http
       path: /metrics
       interval: 15s
+      authorization:
+        credentials: { name: quotum-metrics, key: key }
       relabelings:
         - sourceLabels: [__address__]
           regex: '(.+):\d+'

@@ -1,6 +1,6 @@
-# A persistent volume for each pod's state directory, so that long per-caller limits and budgets survive the loss of all
-# pods (docs/kubernetes.md). It turns the Deployment into a StatefulSet. ../kustomization.yaml enables it for the proxy,
-# and ../envoy/kustomization.yaml for Envoy's rate limit service.
+# A persistent volume for each pod's state directory. Budgets need it, and with it long per-caller limits survive the loss
+# of all pods (docs/kubernetes.md). It turns the Deployment into a StatefulSet. ../kustomization.yaml enables it for the
+# proxy, and ../envoy/kustomization.yaml for Envoy's rate limit service.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:

@@ -64,6 +64,8 @@ spec:
           value: quotum-headless:7946
         - name: QUOTUM_GOSSIP_KEY_FILE
           value: /etc/quotum/gossip/gossip.key
+        - name: QUOTUM_METRICS_CREDENTIALS_FILE
+          value: /etc/quotum/metrics/key
         - name: QUOTUM_LINGER
           value: 5s
         - name: QUOTUM_DRAIN
@@ -127,6 +129,9 @@ spec:
         - mountPath: /etc/quotum/tls
           name: tls
           readOnly: true
+        - mountPath: /etc/quotum/metrics
+          name: metrics
+          readOnly: true
         - mountPath: /var/lib/quotum
           name: state
       enableServiceLinks: false
@@ -175,6 +180,11 @@ spec:
         secret:
           defaultMode: 288
           secretName: quotum-tls
+      - name: metrics
+        secret:
+          defaultMode: 288
+          optional: true
+          secretName: quotum-metrics
       - emptyDir:
           medium: Memory
           sizeLimit: 64Mi
@@ -256,28 +266,6 @@ roleRef:
 subjects:
 - kind: ServiceAccount
   name: quotum
----
-apiVersion: v1
-data:
-  callers.yaml: a2V5czogW3sgc2hhMjU2OiAyYmQ4MDZjOTdmMGUwMGFmMWExZmMzMzI4ZmE3NjNhOTI2OTcyM2M4ZGI4ZmFjNGY5M2FmNzFkYjE4NmQ2ZTkwLCB1c2VyOiBhbGljZSB9XQo=
-kind: Secret
-metadata:
-  labels:
-    app.kubernetes.io/instance: quotum
-    app.kubernetes.io/name: quotum
-  name: quotum-callers
-type: Opaque
----
-apiVersion: v1
-data:
-  gossip.key: MDAxMTIyMzM0NDU1NjY3Nzg4OTlhYWJiY2NkZGVlZmYwMDExMjIzMzQ0NTU2Njc3ODg5OWFhYmJjY2RkZWVmZgo=
-kind: Secret
-metadata:
-  labels:
-    app.kubernetes.io/instance: quotum
-    app.kubernetes.io/name: quotum
-  name: quotum-gossip
-type: Opaque
 ---
 apiVersion: v1
 data:

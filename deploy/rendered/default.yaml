@@ -65,6 +65,8 @@ spec:
           value: quotum-headless:7946
         - name: QUOTUM_GOSSIP_KEY_FILE
           value: /etc/quotum/gossip/gossip.key
+        - name: QUOTUM_METRICS_CREDENTIALS_FILE
+          value: /etc/quotum/metrics/key
         - name: QUOTUM_LINGER
           value: 5s
         - name: QUOTUM_DRAIN
@@ -125,6 +127,9 @@ spec:
         - mountPath: /etc/quotum/proxy
           name: proxy
           readOnly: true
+        - mountPath: /etc/quotum/metrics
+          name: metrics
+          readOnly: true
         - mountPath: /var/lib/quotum
           name: state
       enableServiceLinks: false
@@ -169,6 +174,11 @@ spec:
         secret:
           defaultMode: 288
           secretName: quotum-proxy
+      - name: metrics
+        secret:
+          defaultMode: 288
+          optional: true
+          secretName: quotum-metrics
       - emptyDir:
           medium: Memory
           sizeLimit: 64Mi
@@ -250,28 +260,6 @@ roleRef:
 subjects:
 - kind: ServiceAccount
   name: quotum
----
-apiVersion: v1
-data:
-  gossip.key: MDAxMTIyMzM0NDU1NjY3Nzg4OTlhYWJiY2NkZGVlZmYwMDExMjIzMzQ0NTU2Njc3ODg5OWFhYmJjY2RkZWVmZgo=
-kind: Secret
-metadata:
-  labels:
-    app.kubernetes.io/instance: quotum
-    app.kubernetes.io/name: quotum
-  name: quotum-gossip
-type: Opaque
----
-apiVersion: v1
-data:
-  credentials: YS1jcmVkZW50aWFsCg==
-kind: Secret
-metadata:
-  labels:
-    app.kubernetes.io/instance: quotum
-    app.kubernetes.io/name: quotum
-  name: quotum-proxy
-type: Opaque
 ---
 apiVersion: v1
 data:

@@ -12,30 +12,6 @@ metadata:
     app.kubernetes.io/name: quotum
   name: quotum-env
 ---
-apiVersion: networking.k8s.io/v1
-kind: NetworkPolicy
-metadata:
-  labels:
-    app.kubernetes.io/instance: quotum
-    app.kubernetes.io/name: quotum
-  name: quotum
-spec:
-  ingress:
-  - from:
-    - podSelector:
-        matchLabels:
-          quotum-fleet: quotum
-    ports:
-    - port: 7946
-      protocol: UDP
-  - ports:
-    - protocol: TCP
-  podSelector:
-    matchLabels:
-      quotum-fleet: quotum
-  policyTypes:
-  - Ingress
----
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -66,17 +42,6 @@ roleRef:
 subjects:
 - kind: ServiceAccount
   name: quotum
----
-apiVersion: v1
-data:
-  gossip.key: MDAxMTIyMzM0NDU1NjY3Nzg4OTlhYWJiY2NkZGVlZmYwMDExMjIzMzQ0NTU2Njc3ODg5OWFhYmJjY2RkZWVmZgo=
-kind: Secret
-metadata:
-  labels:
-    app.kubernetes.io/instance: quotum
-    app.kubernetes.io/name: quotum
-  name: quotum-gossip
-type: Opaque
 ---
 apiVersion: v1
 kind: Service

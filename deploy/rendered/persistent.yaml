@@ -104,28 +104,6 @@ subjects:
 ---
 apiVersion: v1
 data:
-  gossip.key: MDAxMTIyMzM0NDU1NjY3Nzg4OTlhYWJiY2NkZGVlZmYwMDExMjIzMzQ0NTU2Njc3ODg5OWFhYmJjY2RkZWVmZgo=
-kind: Secret
-metadata:
-  labels:
-    app.kubernetes.io/instance: quotum
-    app.kubernetes.io/name: quotum
-  name: quotum-gossip
-type: Opaque
----
-apiVersion: v1
-data:
-  credentials: YS1jcmVkZW50aWFsCg==
-kind: Secret
-metadata:
-  labels:
-    app.kubernetes.io/instance: quotum
-    app.kubernetes.io/name: quotum
-  name: quotum-proxy
-type: Opaque
----
-apiVersion: v1
-data:
   UPSTREAM_API_KEY: YS1rZXk=
 kind: Secret
 metadata:
@@ -238,6 +216,8 @@ spec:
           value: quotum-headless:7946
         - name: QUOTUM_GOSSIP_KEY_FILE
           value: /etc/quotum/gossip/gossip.key
+        - name: QUOTUM_METRICS_CREDENTIALS_FILE
+          value: /etc/quotum/metrics/key
         - name: QUOTUM_LINGER
           value: 5s
         - name: QUOTUM_DRAIN
@@ -298,6 +278,9 @@ spec:
         - mountPath: /etc/quotum/proxy
           name: proxy
           readOnly: true
+        - mountPath: /etc/quotum/metrics
+          name: metrics
+          readOnly: true
         - mountPath: /var/lib/quotum
           name: state
       enableServiceLinks: false
@@ -338,6 +321,11 @@ spec:
         secret:
           defaultMode: 288
           secretName: quotum-proxy
+      - name: metrics
+        secret:
+          defaultMode: 288
+          optional: true
+          secretName: quotum-metrics
   volumeClaimTemplates:
   - metadata:
       name: state

@@ -55,6 +55,8 @@ spec:
           value: quotum-headless:7946
         - name: QUOTUM_GOSSIP_KEY_FILE
           value: /etc/quotum/gossip/gossip.key
+        - name: QUOTUM_METRICS_CREDENTIALS_FILE
+          value: /etc/quotum/metrics/key
         - name: QUOTUM_LINGER
           value: 10s
         - name: QUOTUM_DRAIN
@@ -115,6 +117,9 @@ spec:
         - mountPath: /etc/quotum/proxy
           name: proxy
           readOnly: true
+        - mountPath: /etc/quotum/metrics
+          name: metrics
+          readOnly: true
         - mountPath: /var/lib/quotum
           name: state
       enableServiceLinks: false
@@ -159,6 +164,11 @@ spec:
         secret:
           defaultMode: 288
           secretName: our-proxy
+      - name: metrics
+        secret:
+          defaultMode: 288
+          optional: true
+          secretName: quotum-metrics
       - emptyDir:
           medium: Memory
           sizeLimit: 64Mi

@@ -14,6 +14,7 @@ import yaml
 from guide_steps import ROOT
 
 CHART = ROOT / "deploy/chart"
+CALLERS = "keys: [{ sha256: 2bd806c97f0e00af1a1fc3328fa763a9269723c8db8fac4f93af71db186d6e90, user: alice }]"
 LITELLM = "model_list: [{ model_name: m, litellm_params: { model: openai/gpt-4o, api_key: sk-private, rpm: 6 } }]"
 
 
@@ -54,13 +55,22 @@ def selectors(objects: list[dict]) -> list[dict]:
     return [each["spec"][key] for each in objects for key in ("selector", "podSelector") if key in each.get("spec", {})]
 
 
-def passes_hook(values: dict) -> bool:
-    """Runs the Job's commands on the files of the hook's Secret."""
+def sources(spec: dict) -> list[dict]:
+    """Returns the Secrets that the hook's pod mounts."""
+    (volume,) = spec["volumes"]
+    return [each["secret"] for each in volume["projected"]["sources"]]
+
+
+def passes_hook(values: dict, callers: str = CALLERS) -> bool:
+    """Runs the Job's commands on the files of the hook's Secret, and on this content of the callers' Secret."""
     hooks = [each for each in render(values) if is_hook(each)]
     spec = one(hooks, "Job")["spec"]["template"]["spec"]
     with tempfile.TemporaryDirectory() as folder:
         for name, text in one(hooks, "Secret")["data"].items():
             Path(folder, name).write_bytes(base64.b64decode(text))
+        for source in sources(spec):
+            if source["name"] == values.get("callers", {}).get("existingSecret"):
+                Path(folder, source["items"][0]["path"]).write_text(callers)
 
         for container in spec["containers"]:
             (mount,) = container["volumeMounts"]
@@ -76,7 +86,8 @@ def hook_rules(values: dict) -> dict[str, bool]:
     objects = render(values)
     secret, job = (each["metadata"] for each in objects if is_hook(each))
     pod = one(objects, "Job")["spec"]["template"]
-    mounted = [each["secret"]["secretName"] for each in pod["spec"]["volumes"]]
+    mounted = [each["name"] for each in sources(pod["spec"])]
+    monitored = one(render(values | {"monitoring": {"existingSecret": "our-metrics"}}), "Job")["spec"]["template"]["spec"]
     weights = [int(each["annotations"]["helm.sh/hook-weight"]) for each in (secret, job)]
     existing = {name: {"existingSecret": "ours"} for name in ("gossip", "proxy", "upstream")}
     variables = {"upstream": {"env": {"OTHER": "sk-private"}}, "env": [{"name": "UPSTREAM_API_KEY", "value": "sk-private"}]}
@@ -87,9 +98,11 @@ def hook_rules(values: dict) -> dict[str, bool]:
         "the example fails the hook": passes_hook(existing),
         "LiteLLM's format fails the hook": passes_hook(existing | {"config": LITELLM}),
         "an invalid config passes": not passes_hook(values | {"config": values["config"].replace("amount", "amout")}),
-        "an invalid callers file passes": not passes_hook(values | {"callers": {"file": "keys: [{ sha256: sk-private }]"}}),
+        "an invalid callers file passes": not passes_hook(values, "keys: [{ sha256: sk-private }]"),
         "the hook's pod is selected": not any(selects(each, pod) for each in selectors(objects)),
-        "the hook needs the release's objects": mounted == [secret["name"]] and "serviceAccountName" not in pod["spec"],
+        "the hook mounts other Secrets": mounted == [secret["name"], values["callers"]["existingSecret"]],
+        "the hook needs the release's account": "serviceAccountName" not in pod["spec"],
+        "the hook passes without the metrics key": sources(monitored)[-1]["name"] == "our-metrics",
         "the Job starts before its Secret": weights[0] < weights[1],
         "the hook cannot be switched off": not any(map(is_hook, render(values | {"configCheck": {"enabled": False}}))),
     }
@@ -125,7 +138,7 @@ def reuse_rules(values: dict) -> dict[str, bool]:
     """`helm upgrade --reuse-values` replaces the chart's defaults with those of the installed version, here 0.6.0."""
     old = yaml.safe_load((CHART / "values.yaml").read_text())
     del old["configCheck"], old["commonLabels"], old["fullnameOverride"], old["image"]["digest"]
-    del old["networkPolicy"]["proxyFrom"], old["networkPolicy"]["adminFrom"]
+    del old["networkPolicy"]["proxyFrom"], old["networkPolicy"]["adminFrom"], old["monitoring"]["existingSecret"]
 
     values = values | {"monitoring": {"enabled": True}}
     return {"old values render other objects": render_changed(values, "values.yaml", yaml.safe_dump(old)) == render(values)}

@@ -28,14 +28,15 @@ CHART = DEPLOY / "chart"
 RELEASES = ["1.25.0", "1.31.0", "1.37.0"]
 
 KEY = "00112233445566778899aabbccddeeff" * 2 + "\n"
+GOSSIP = {"existingSecret": "quotum-gossip"}
 NEEDED = {
-    "gossip": {"key": KEY},
-    "proxy": {"credentials": "a-credential\n"},
+    "gossip": GOSSIP,
+    "proxy": {"existingSecret": "quotum-proxy"},
     "upstream": {"env": {"UPSTREAM_API_KEY": "a-key"}},
 }
 
 CERTIFICATE = "-----BEGIN CERTIFICATE-----\nexample\n-----END CERTIFICATE-----\n"
-CALLERS = "keys: [{ sha256: 2bd806c97f0e00af1a1fc3328fa763a9269723c8db8fac4f93af71db186d6e90, user: alice }]\n"
+CALLERS = {"existingSecret": "quotum-callers"}
 CREDENTIALS_FILE = "credentials_file: /etc/quotum/proxy/credentials"
 # The example configuration with a callers file instead of credentials, and with TLS.
 SECURED = (CHART / "quotum.yaml").read_text().replace(
@@ -43,13 +44,14 @@ SECURED = (CHART / "quotum.yaml").read_text().replace(
     "callers_file: /etc/quotum/callers/callers.yaml\n"
     "  tls: { certificate: /etc/quotum/tls/tls.crt, key: /etc/quotum/tls/tls.key }",
 )
+BUDGETED = (CHART / "quotum.yaml").read_text() + "      - { unit: usd, amount: 100, kind: month }\n"
 
 # What is rendered and committed, so that tests without Helm can look at it, and people, too.
 CASES = {
     "default": NEEDED,
     "everything": NEEDED
     | {
-        "monitoring": {"enabled": True, "labels": {"release": "prometheus"}},
+        "monitoring": {"enabled": True, "labels": {"release": "prometheus"}, "existingSecret": "our-metrics"},
         "autoscaling": {"enabled": True},
         "usageRecords": {"enabled": True},
         "config": (CHART / "quotum.yaml").read_text().replace("amount: 600", "amount: 900"),
@@ -76,11 +78,11 @@ CASES = {
     },
     "persistent": NEEDED
     | {"persistence": {"enabled": True, "size": "2Gi", "storageClass": "fast"}, "autoscaling": {"enabled": True}},
-    "embedded": {"embedded": {"enabled": True}, "gossip": {"key": KEY}},
+    "embedded": {"embedded": {"enabled": True}},
     "callers-and-tls": {
-        "gossip": {"key": KEY},
+        "gossip": GOSSIP,
         "config": SECURED,
-        "callers": {"file": CALLERS},
+        "callers": CALLERS,
         "tls": {"certificate": CERTIFICATE, "key": "example"},
     },
 }
@@ -89,35 +91,38 @@ WEST = {"seed": "west-headless.default.svc.clusterset.local:7946", "cidrs": ["10
 
 
 def with_sites(*sites: dict, **gossip: str) -> dict:
-    return {"gossip": {"key": KEY, "otherSites": list(sites), **gossip}}
+    return {"gossip": GOSSIP | {"otherSites": list(sites), **gossip}}
 
 
 # Values that must be refused, and a word of why.
 REFUSED = {
-    "gossip.key or gossip.existingSecret": {"proxy": {"credentials": "c"}},
-    "proxy.credentials or proxy.existingSecret": {"gossip": {"key": KEY}},
+    "gossip.existingSecret is required": NEEDED | {"gossip": {}},
+    "proxy.existingSecret is required": {"gossip": GOSSIP},
+    "callers.existingSecret is required": CASES["callers-and-tls"] | {"callers": {}},
+    "--set gossip.key= --set gossip.existingSecret=quotum-gossip": CASES["embedded"] | {"gossip": {"key": KEY}},
+    "secret quotum-proxy helm.sh/resource-policy=keep": NEEDED | {"proxy": {"credentials": "a-credential"}},
+    "--set callers.file=": CASES["callers-and-tls"] | {"callers": CALLERS | {"file": "keys: []"}},
+    "Set persistence.enabled=true": NEEDED | {"config": BUDGETED},
     "replica": NEEDED | {"replica": 3},
     "type": NEEDED | {"service": {"type": "Ingress"}},
-    "key": NEEDED | {"gossip": {"key": "secret"}},
     "drainSeconds": NEEDED | {"drainSeconds": "100s"},
     "discovery": NEEDED | {"discovery": "consul"},
-    "lostPods": NEEDED | {"gossip": {"key": KEY, "lostPods": "drop"}},
+    "lostPods": NEEDED | {"gossip": GOSSIP | {"lostPods": "drop"}},
     "preset": NEEDED | {"preset": "whole"},
     "replicas": NEEDED | {"replicas": 0},
-    "callers_file: /etc/quotum/callers/callers.yaml": NEEDED | {"callers": {"file": CALLERS}},
+    "callers_file: /etc/quotum/callers/callers.yaml": NEEDED | {"callers": CALLERS},
     "certificate: /etc/quotum/tls/tls.crt": NEEDED | {"tls": {"existingSecret": "ours"}},
     "does not use the callers file": CASES["callers-and-tls"] | {"config": SECURED.replace("callers_file", "# callers_file")},
-    "proxy.credentials": CASES["callers-and-tls"] | {"config": SECURED.replace("proxy:", "proxy:\n  " + CREDENTIALS_FILE)},
+    "--from-file=credentials": CASES["callers-and-tls"] | {"config": SECURED.replace("proxy:", "proxy:\n  " + CREDENTIALS_FILE)},
     "without tls.key": CASES["callers-and-tls"] | {"tls": {"certificate": CERTIFICATE}},
     "certificate": CASES["callers-and-tls"] | {"tls": {"certificate": "tls.crt", "key": "tls.key"}},
-    "both set": CASES["callers-and-tls"] | {"callers": {"file": CALLERS, "existingSecret": "ours"}},
     "set together": CASES["callers-and-tls"] | {"tls": {"key": "example", "existingSecret": "ours"}},
     "size": NEEDED | {"persistence": {"enabled": True, "size": "1GB"}},
     "stateSizeLimit": NEEDED | {"stateSizeLimit": "64m"},
     "without persistence.enabled": NEEDED | {"persistence": {"storageClass": "fast"}},
     "written by the proxy": CASES["embedded"] | {"usageRecords": {"enabled": True}},
     "in your own pods": CASES["embedded"] | {"persistence": {"enabled": True}},
-    "embedded.enabled": CASES["embedded"] | {"callers": {"file": CALLERS}},
+    "embedded.enabled": CASES["embedded"] | {"callers": CALLERS},
     "Set discovery=dns": NEEDED | with_sites(WEST) | {"discovery": "kubernetes"},
     "not a DNS name": NEEDED | with_sites(WEST | {"seed": "10.2.0.1:7946"}),
     "with a port": NEEDED | with_sites(WEST | {"seed": "west.example"}),
@@ -214,21 +219,25 @@ def site_problems(base: dict) -> list[str]:
     north = {"seed": "quotum-headless.default.svc.north.example:7000", "cidrs": ["10.3.0.0/16"]}
     values = base | with_sites(WEST, north, lostPods="failover")
     documents = render(values)
-    (policy,) = (each for each in documents if each["kind"] == "NetworkPolicy")
-    gossip, *others = policy["spec"]["ingress"]
-    ranges = [{"ipBlock": {"cidr": cidr}} for cidr in WEST["cidrs"] + north["cidrs"]]
     unprotected = base | with_sites({"seed": WEST["seed"]}) | {"networkPolicy": {"enabled": False}}
     rules = {
         "valid values are rejected": not refused(values) and not refused(unprotected),
         "a seed is missing": f"'quotum-headless:7946,{WEST['seed']},{north['seed']}'" in str(documents),
         "failover is not applied": "'failover'" in str(documents),
-        "a site's gossip is dropped": gossip["from"] == [{"podSelector": policy["spec"]["podSelector"]}, *ranges],
-        "the ranges open another port": gossip["ports"] == [{"port": 7946, "protocol": "UDP"}] and "cidr" not in str(others),
         "the notes lack a site": north["seed"] in notes(values),
         "the notes advise Kubernetes discovery": "discovery=kubernetes" not in notes(values | {"discovery": "dns"}),
     }
-    for release in RELEASES:
-        kubernetes_validate.validate(policy, release, strict=True)
+    policies = [each for each in documents if each["kind"] == "NetworkPolicy"]
+    if "embedded" in base:
+        rules["embedded pods get a NetworkPolicy, or need cidrs"] = not policies and not refused(base | with_sites({"seed": WEST["seed"]}))
+    else:
+        (policy,) = policies
+        gossip, *others = policy["spec"]["ingress"]
+        ranges = [{"ipBlock": {"cidr": cidr}} for cidr in WEST["cidrs"] + north["cidrs"]]
+        rules["a site's gossip is dropped"] = gossip["from"] == [{"podSelector": policy["spec"]["podSelector"]}, *ranges]
+        rules["the ranges open another port"] = gossip["ports"] == [{"port": 7946, "protocol": "UDP"}] and "cidr" not in str(others)
+        for release in RELEASES:
+            kubernetes_validate.validate(policy, release, strict=True)
     return [problem for problem, holds in rules.items() if not holds]
 
 
@@ -253,6 +262,31 @@ def discovery_problems(values: dict) -> list[str]:
     return [problem for problem, holds in rules.items() if not holds]
 
 
+def metrics_key_problems(values: dict) -> list[str]:
+    """Lists the ways in which a release with these values would lose metrics, or send the wrong key."""
+
+    def authorization(documents: list[dict]) -> dict | None:
+        (spec,) = (each["spec"] for each in documents if each["kind"].endswith("Monitor"))
+        (endpoint,) = spec.get("endpoints") or spec["podMetricsEndpoints"]
+        return endpoint.get("authorization")
+
+    keyless = values | {"monitoring": {"enabled": True}}
+    keyed = values | {"monitoring": {"enabled": True, "existingSecret": "ours"}}
+    rules = {
+        "the monitor needs a Secret that nobody has named": authorization(render(keyless)) is None,
+        "the monitor does not send the key": authorization(render(keyed)) == {"credentials": {"name": "ours", "key": "key"}},
+        "the notes do not explain the empty panels": "monitoring.existingSecret=quotum-metrics" in notes(keyless),
+        "the notes ask for a second key": "monitoring.existingSecret" not in notes(keyed),
+    }
+    return [problem for problem, holds in rules.items() if not holds]
+
+
+def without_own_secrets(documents):
+    """The chart's users create these Secrets themselves, whereas kustomize generates them from files."""
+    own = [("Secret", f"quotum-{name}") for name in ("gossip", "proxy", "metrics")]
+    return [document for document in documents if identity(document) not in own]
+
+
 def without_checksum(documents):
     """Only Helm can compute the checksum of the upstream keys."""
     assert list(pod(documents)["metadata"].pop("annotations")) == ["checksum/upstream"]
@@ -268,7 +302,7 @@ def uncommented(folder, persistent=False):
 
 
 def same(folder, kustomize, chart):
-    wrong = differences(kustomize, chart)
+    wrong = differences(without_own_secrets(kustomize), chart)
     return not wrong, "\n".join([f"{folder} is not what the chart renders:", *wrong])
 
 
@@ -335,13 +369,19 @@ def main():
     rekeyed = NEEDED | {"upstream": {"env": {"UPSTREAM_API_KEY": "another-key"}}}
     check(pod(render(rekeyed)) != pod(render(NEEDED)), "a changed upstream key replaces no pod")
     secured = CASES["callers-and-tls"]
-    check(pod(render(secured | {"callers": {"file": "keys: []"}})) == pod(render(secured)), "a callers file replaces pods")
+    check(pod(render(secured | {"config": SECURED + "# Edited."})) == pod(render(secured)), "a changed config replaces pods")
 
-    theirs = render(secured | {"callers": {"existingSecret": "our-callers"}, "tls": {"existingSecret": "our-tls"}})
+    # `helm upgrade --reuse-values` keeps the empty defaults of 0.8.0.
+    leftovers = {"gossip": GOSSIP | {"key": ""}, "proxy": {"credentials": ""}, "callers": CALLERS | {"file": ""}}
+    check(not refused(secured | leftovers), "empty values of 0.8.0 are rejected")
+    for allowing in {"persistence": {"enabled": True}}, {"env": [{"name": "QUOTUM_DRY_RUN", "value": "true"}]}:
+        check(not refused(NEEDED | {"config": BUDGETED} | allowing), f"a budget is rejected with {allowing}")
+
+    theirs = render(secured | {name: {"existingSecret": f"our-{name}"} for name in ("callers", "tls", "monitoring")})
     mounted = [volume["secret"]["secretName"] for volume in pod(theirs)["spec"]["volumes"] if "secret" in volume]
-    check(mounted == ["quotum-gossip", "our-callers", "our-tls"], f"existing Secrets are not mounted: {mounted}")
+    check(mounted == ["quotum-gossip", "our-callers", "our-tls", "our-monitoring"], f"existing Secrets are not mounted: {mounted}")
     created = [name for kind, name in map(identity, theirs) if kind == "Secret"]
-    check(created == ["quotum-gossip"], f"existing Secrets are replaced: {created}")
+    check(not created, f"existing Secrets are replaced: {created}")
 
     platform = {"serviceAccount": {"existing": "ours"}, "platformUser": True, "networkPolicy": {"istioAmbient": True}}
     adapted = render(NEEDED | platform)
@@ -367,9 +407,10 @@ def main():
 
     for name in ("default", "embedded"):
         check("QUOTUM_LOST_PODS" not in str(render(CASES[name])), f"{name}: an upgrade would override gossip.lost_pods")
-        reclaiming = str(render(CASES[name] | {"gossip": {"key": KEY, "lostPods": "reclaim"}}))
+        reclaiming = str(render(CASES[name] | {"gossip": GOSSIP | {"lostPods": "reclaim"}}))
         check(re.search("QUOTUM_LOST_PODS'(, 'value')?: 'reclaim'", reclaiming), f"{name}: gossip.lostPods is not applied")
         problems += [f"{name}: {problem}" for problem in discovery_problems(CASES[name])]
+        problems += [f"{name}: {problem}" for problem in metrics_key_problems(CASES[name])]
         problems += [f"{name} with gossip.otherSites: {problem}" for problem in site_problems(CASES[name])]
     for path in DEPLOY.rglob("*.yaml"):
         text = path.read_text()
@@ -402,9 +443,9 @@ def main():
         check(*same("deploy/", base, without_checksum(old_cluster)))
         asked = kustomized(".", files | uncommented("."))
         check(*same("deploy/spread", asked, without_checksum(render(NEEDED))))
-        monitoring = kustomized("monitoring", {})
-        everything = render(NEEDED | {"monitoring": {"enabled": True}})
-        everything += render(CASES["embedded"] | {"monitoring": {"enabled": True}})
+        monitoring = kustomized("monitoring", {"metrics.key": KEY})
+        monitored = {"monitoring": {"enabled": True, "existingSecret": "quotum-metrics"}}
+        everything = render(NEEDED | monitored) + render(CASES["embedded"] | monitored)
         for name in ("envoy", "litellm"):
             everything += yaml.safe_load_all((DEPLOY / f"monitoring/{name}.yaml").read_text())
         of_chart = [document for document in everything if identity(document) in map(identity, monitoring)]

@@ -58,7 +58,7 @@ def load(path: str) -> dict:
 
 def with_helm(helm: Helm) -> Iterator[Installation]:
     (command,) = (each for each in blocks("kubernetes", "console") if "helm install" in each)
-    values: dict = {"callers": {"file": "keys: []"}, "config": blocks("kubernetes", "yaml")[0]}
+    values: dict = {"config": blocks("kubernetes", "yaml")[0]}
     for path, value in re.findall(r"--set ([\w.]+)=(\S+)", command):
         *sections, name = path.split(".")
         target = values
@@ -147,9 +147,9 @@ def problems(helm: Helm) -> Iterator[str]:
     yield from (f"{name} was not found" for name in RECLAIMING - {each.name for each in installations})
     print(f"checked the settings of {len(installations)} installations in the guides and examples")
 
-    for mode in {"proxy": {"credentials": "a"}}, {"embedded": {"enabled": True}}:
+    for mode in {"proxy": {"existingSecret": "a"}}, {"embedded": {"enabled": True}}:
         for preset, expected in {"whole_limit": WHOLE_LIMIT, "never_exceed": NEVER_EXCEED, "": WHOLE_LIMIT}.items():
             for lost_pods in "", "reclaim":
-                values = mode | {"preset": preset, "gossip": {"key": "0" * 64, "lostPods": lost_pods}}
+                values = mode | {"preset": preset, "gossip": {"existingSecret": "a", "lostPods": lost_pods}}
                 exception = {"lost_pods": lost_pods} if lost_pods else {}
                 yield from compare(rendered(f"the chart with {values}", helm(values)), expected | exception)

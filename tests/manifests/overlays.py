@@ -112,6 +112,33 @@ def gateway_rules(monitors: list[dict]) -> dict[str, bool]:
     }
 
 
+def metrics_key_file(workload: dict) -> tuple[str, str]:
+    """Returns the optional Secret and the entry from which the pods read the metrics key."""
+    spec = workload["spec"]["template"]["spec"]
+    (container,) = spec.get("initContainers") or spec["containers"]
+    (path,) = (Path(each["value"]) for each in container["env"] if each["name"] == "QUOTUM_METRICS_CREDENTIALS_FILE")
+    (mount,) = (each["name"] for each in container["volumeMounts"] if Path(each["mountPath"]) == path.parent)
+    (secret,) = (each["secret"] for each in spec["volumes"] if each["name"] == mount)
+    assert secret["optional"], "Pods must start without the metrics key."
+    return secret["secretName"], path.name
+
+
+def metrics_key_rules(monitoring: list[dict], *workloads: dict) -> dict[str, bool]:
+    secret = one(monitoring, "Secret")
+    (entry,) = secret["data"]
+    name = secret["metadata"]["name"]
+    example = yaml.safe_load((ROOT / "deploy/embedded/example.yaml").read_text())
+
+    of_envoy = ("quotum-ratelimit", "quotum-envoy-gateway")
+    monitors = [each for each in monitoring if each["kind"].endswith("Monitor")]
+    specs = [each["spec"] for each in monitors if each["metadata"]["name"] not in of_envoy]
+    sent = [each.get("authorization") for spec in specs for each in spec.get("endpoints") or spec["podMetricsEndpoints"]]
+    return {
+        "a monitor does not send the key": sent == [{"credentials": {"name": name, "key": entry}}] * 3,
+        "pods read another key": {metrics_key_file(each) for each in (*workloads, example)} == {(name, entry)},
+    }
+
+
 def problems(releases: list[str]) -> Iterator[str]:
     proxy = follow("kubernetes", "recommended/proxy")
     persistent = follow("kubernetes", "deploy/spread", "deploy/spread, deploy/persistent")
@@ -121,12 +148,16 @@ def problems(releases: list[str]) -> Iterator[str]:
     for each in *proxy, one(persistent, "StatefulSet"), *envoy, sidecar, policy:
         kubernetes_validate.validate(each, releases[-1], strict=True)
 
-    monitors = [each["spec"] for each in applied("kubectl apply -k deploy/monitoring", {}) if each["kind"] == "PodMonitor"]
+    monitoring = applied("kubectl apply -k deploy/monitoring", {"deploy/monitoring/metrics.key": "a-key"})
+    monitors = [each["spec"] for each in monitoring if each["kind"] == "PodMonitor"]
+    embedded = follow("kubernetes", "recommended/embedded")
     groups = {
         "proxy": fleet_rules(proxy),
         "envoy": fleet_rules(envoy) | {"it is not scraped": is_scraped(one(envoy, "Deployment")["spec"]["template"], monitors)},
         "Envoy Gateway": gateway_rules(monitors),
         "sidecar": sidecar_rules(sidecar, monitors),
+        "monitoring": metrics_key_rules(monitoring, one(proxy, "Deployment"), sidecar),
+        "embedded": {"it has a NetworkPolicy": all(each["kind"] != "NetworkPolicy" for each in embedded)},
         "embedded-restricted": {"it allows TCP, or no gossip": "TCP" not in str(policy) and "7946" in str(policy)},
     }
     for name, rules in groups.items():

@@ -14,3 +14,5 @@ spec:
     - port: quotum-admin
       path: /metrics
       interval: 15s
+      authorization:
+        credentials: { name: quotum-metrics, key: key }

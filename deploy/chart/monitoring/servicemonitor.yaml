@@ -15,3 +15,5 @@ spec:
     - port: admin
       path: /metrics
       interval: 15s
+      authorization:
+        credentials: { name: quotum-metrics, key: key }

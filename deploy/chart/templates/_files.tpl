@@ -11,24 +11,14 @@ The parentheses in (.Values.tls) allow for `helm upgrade --reuse-values` from a 
 {{- if regexMatch (printf `(?m)^[^#\n]*%s` (regexQuoteMeta (last .))) (include "quotum.config" (first .)) }}true{{ end -}}
 {{- end -}}
 
-{{- define "quotum.has.callers" -}}
-{{- if or (.Values.callers).file (.Values.callers).existingSecret }}true{{ end -}}
-{{- end -}}
-
 {{- define "quotum.has.tls" -}}
 {{- if or (.Values.tls).certificate (.Values.tls).key (.Values.tls).existingSecret }}true{{ end -}}
 {{- end -}}
 
-{{/* Credentials are optional if a callers file holds the API keys. */}}
-{{- define "quotum.has.credentials" -}}
-{{- $named := include "quotum.config.has" (list . "/etc/quotum/proxy/credentials") -}}
-{{- if or .Values.proxy.credentials .Values.proxy.existingSecret $named (not (include "quotum.has.callers" .)) }}true{{ end -}}
-{{- end -}}
-
-{{/* The names of the Secrets that are mounted, each at /etc/quotum/NAME, separated by spaces. */}}
+{{/* The names of the Secrets that a pod needs to start, each mounted at /etc/quotum/NAME, separated by spaces. */}}
 {{- define "quotum.mounted" -}}
 gossip
-{{- if include "quotum.has.credentials" . }} proxy{{ end -}}
-{{- if include "quotum.has.callers" . }} callers{{ end -}}
+{{- if .Values.proxy.existingSecret }} proxy{{ end -}}
+{{- if .Values.callers.existingSecret }} callers{{ end -}}
 {{- if include "quotum.has.tls" . }} tls{{ end -}}
 {{- end -}}

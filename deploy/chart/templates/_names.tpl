@@ -38,16 +38,19 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end -}}
 
 {{- define "quotum.secret.gossip" -}}
-{{- .Values.gossip.existingSecret | default (printf "%s-gossip" (include "quotum.name" .)) -}}
+{{- .Values.gossip.existingSecret -}}
 {{- end -}}
 {{- define "quotum.secret.proxy" -}}
-{{- .Values.proxy.existingSecret | default (printf "%s-proxy" (include "quotum.name" .)) -}}
+{{- .Values.proxy.existingSecret -}}
 {{- end -}}
 {{- define "quotum.secret.upstream" -}}
 {{- .Values.upstream.existingSecret | default (printf "%s-upstream" (include "quotum.name" .)) -}}
 {{- end -}}
 {{- define "quotum.secret.callers" -}}
-{{- (.Values.callers).existingSecret | default (printf "%s-callers" (include "quotum.name" .)) -}}
+{{- .Values.callers.existingSecret -}}
+{{- end -}}
+{{- define "quotum.secret.metrics" -}}
+{{- .Values.monitoring.existingSecret | default (printf "%s-metrics" (include "quotum.name" .)) -}}
 {{- end -}}
 {{- define "quotum.secret.tls" -}}
 {{- (.Values.tls).existingSecret | default (printf "%s-tls" (include "quotum.name" .)) -}}

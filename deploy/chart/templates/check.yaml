@@ -3,11 +3,21 @@ A hook that checks the new config and callers file with the new image, before an
 Argo CD runs it as a PreSync hook.
 
 At that time the release's objects, and those of a parent chart, are old or absent. So the hook has its own copy of the
-files, and checks them offline. It gets no gossip key, provider key or token.
+config, and checks it offline. It gets no gossip key, provider key or token.
 
 `helm upgrade --reuse-values` from a chart without configCheck leaves that value unset, which counts as enabled.
 */ -}}
-{{- if and (not .Values.embedded.enabled) (dig "enabled" true (.Values.configCheck | default dict)) }}
+{{- $isEnabled := dig "enabled" true (.Values.configCheck | default dict) }}
+{{- $secrets := dict "callers" .Values.callers.existingSecret "monitoring" .Values.monitoring.existingSecret }}
+{{- /* With a missing Secret, the Job would wait for minutes. The ConfigMap is in every namespace, so it shows that lookups work. */}}
+{{- if and $isEnabled (lookup "v1" "ConfigMap" .Release.Namespace "kube-root-ca.crt") }}
+{{- range $section, $secret := $secrets }}
+{{- if and $secret (not (lookup "v1" "Secret" $.Release.Namespace $secret)) }}
+{{- fail (printf "%s.existingSecret names the Secret %s, which the namespace %s does not have. Create it first." $section $secret $.Release.Namespace) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- if and $isEnabled (not .Values.embedded.enabled) }}
 {{- /* The Job cannot see a missing provider key. If the release owns the keys, their names are known here. */}}
 {{- if and .Values.upstream.env (not .Values.upstream.existingSecret) }}
 {{- $variables := keys .Values.upstream.env }}
@@ -21,14 +31,11 @@ files, and checks them offline. It gets no gossip key, provider key or token.
 {{- end }}
 {{- end }}
 {{- end }}
+{{- include "quotum.validate.budgets" . }}
 {{- $name := printf "%s-check" (include "quotum.name" .) }}
 {{- /* Another name keeps the pod out of peer discovery, the Services and the disruption budget. */}}
 {{- $labels := include "quotum.labels" . | fromYaml }}
 {{- $_ := set $labels "app.kubernetes.io/name" "quotum-check" }}
-{{- $files := dict "quotum" (include "quotum.config" .) }}
-{{- with (.Values.callers).file }}
-{{- $_ := set $files "callers" . }}
-{{- end }}
 apiVersion: v1
 kind: Secret
 metadata:
@@ -41,9 +48,7 @@ metadata:
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded,hook-failed
 type: Opaque
 data:
-  {{- range $file, $text := $files }}
-  {{ $file }}.yaml: {{ b64enc $text }}
-  {{- end }}
+  quotum.yaml: {{ include "quotum.config" . | b64enc }}
 ---
 apiVersion: batch/v1
 kind: Job
@@ -86,7 +91,7 @@ spec:
       {{- end }}
       {{- /* Neither check is an init container, because Helm would not print its log. */}}
       containers:
-        {{- range keys $files | sortAlpha }}
+        {{- range $secrets.callers | empty | ternary (list "quotum") (list "callers" "quotum") }}
         - name: {{ . }}
           {{- include "quotum.container" $ | nindent 10 }}
           resources:
@@ -102,7 +107,15 @@ spec:
         {{- end }}
       volumes:
         - name: files
-          secret:
-            secretName: {{ $name }}
+          projected:
             defaultMode: 288 # 0440
+            sources:
+              - secret: { name: {{ $name }} }
+              {{- with $secrets.callers }}
+              - secret: { name: {{ quote . }}, items: [{ key: callers.yaml, path: callers.yaml }] }
+              {{- end }}
+              {{- with $secrets.monitoring }}
+              # Without this entry, the Job fails before the monitor changes. Prometheus would otherwise stop scraping.
+              - secret: { name: {{ quote . }}, items: [{ key: key, path: metrics.key }] }
+              {{- end }}
 {{- end }}

@@ -120,6 +120,8 @@ spec:
               value: {{ include "quotum.seeds" . }}
             - name: QUOTUM_GOSSIP_KEY_FILE
               value: /etc/quotum/gossip/gossip.key
+            - name: QUOTUM_METRICS_CREDENTIALS_FILE
+              value: /etc/quotum/metrics/key
             {{- with .Values.preset }}
             - name: QUOTUM_PRESET
               value: {{ . }}
@@ -181,6 +183,9 @@ spec:
               mountPath: /etc/quotum/{{ . }}
               readOnly: true
             {{- end }}
+            - name: metrics
+              mountPath: /etc/quotum/metrics
+              readOnly: true
             - name: state
               mountPath: /var/lib/quotum
             {{- with .Values.volumeMounts }}
@@ -196,6 +201,11 @@ spec:
             secretName: {{ include (printf "quotum.secret.%s" .) $ }}
             defaultMode: 288 # 0440
         {{- end }}
+        - name: metrics
+          secret:
+            secretName: {{ include "quotum.secret.metrics" . }}
+            defaultMode: 288
+            optional: true
         {{- if not $persistence.enabled }}
         # In memory, so that writes never wait for a disk. It lasts as long as the pod.
         - name: state

@@ -10,6 +10,14 @@
 {{- else if eq $object.kind "PodMonitor" }}
 {{- $_ := set $object.spec.selector "matchLabels" $.Values.embedded.podLabels }}
 {{- end }}
+{{- /* The Prometheus operator ignores a monitor whose Secret is missing, so name only a Secret that the user has named. */}}
+{{- range $object.spec.endpoints | default $object.spec.podMetricsEndpoints }}
+{{- if $.Values.monitoring.existingSecret }}
+{{- $_ := set .authorization.credentials "name" $.Values.monitoring.existingSecret }}
+{{- else }}
+{{- $_ := unset . "authorization" }}
+{{- end }}
+{{- end }}
 ---
 {{ toYaml $object }}
 {{- end }}

@@ -1,4 +1,5 @@
-{{- if .Values.networkPolicy.enabled }}
+{{- /* The chart does not know the ports of pods that embed quotum, and a rule for all ports would undo their own policies. */ -}}
+{{- if and .Values.networkPolicy.enabled (not .Values.embedded.enabled) }}
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -23,10 +24,6 @@ spec:
       ports:
         - port: 7946
           protocol: UDP
-    {{- if .Values.embedded.enabled }}
-    - ports:
-        - protocol: TCP
-    {{- else }}
     - ports:
         - port: 4000
           protocol: TCP
@@ -49,5 +46,4 @@ spec:
       ports:
         - port: 9090
           protocol: TCP
-    {{- end }}
 {{- end }}

@@ -2,7 +2,8 @@
 {{- if eq (toString .Values.enabled) "false" -}}
 {{- fail "enabled=false has no effect unless a parent chart names it. Add `condition: quotum.enabled` to the dependency, or remove the value." -}}
 {{- end -}}
-{{- $callers := include "quotum.has.callers" . -}}
+{{- include "quotum.validate.secrets" . -}}
+{{- $callers := .Values.callers.existingSecret -}}
 {{- $tls := include "quotum.has.tls" . -}}
 {{- if and .Values.embedded.enabled (or $callers $tls) -}}
 {{- fail "callers and tls configure the proxy, which embedded.enabled does not install. Remove them." -}}
@@ -15,9 +16,6 @@
 {{- end -}}
 {{- if and (.Values.persistence).storageClass (not (.Values.persistence).enabled) -}}
 {{- fail "persistence.storageClass has no effect without persistence.enabled. Set that too, or remove the class." -}}
-{{- end -}}
-{{- if and (.Values.callers).file (.Values.callers).existingSecret -}}
-{{- fail "callers.file and callers.existingSecret are both set. Remove one." -}}
 {{- end -}}
 {{- if and (or (.Values.tls).certificate (.Values.tls).key) (.Values.tls).existingSecret -}}
 {{- fail "tls.existingSecret is set together with tls.certificate or tls.key. Remove one or the other." -}}
@@ -62,7 +60,7 @@
 {{- if and ($.Values.persistence).enabled (has $headless (splitList "." .seed)) -}}
 {{- fail (printf "%s belongs to a release with this release's name, so with persistence.enabled their pods would have the same names. Give each release a different name." .seed) -}}
 {{- end -}}
-{{- if and $.Values.networkPolicy.enabled (not .cidrs) -}}
+{{- if and $.Values.networkPolicy.enabled (not $.Values.embedded.enabled) (not .cidrs) -}}
 {{- fail (printf "%s in gossip.otherSites has no cidrs, so the NetworkPolicy would drop its gossip. Add the address ranges of that site's pods." .seed) -}}
 {{- end -}}
 {{- end -}}

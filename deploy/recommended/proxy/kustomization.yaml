@@ -19,5 +19,5 @@ patches:
                   - { name: callers, mountPath: /etc/quotum/callers, readOnly: true }
             volumes:
               - { name: callers, secret: { secretName: quotum-callers, defaultMode: 288 } } # 0440
-              # Operators' keys, for proxy.credentials_file: /etc/quotum/proxy/credentials.
+              # Clients' keys without limits of their own, for proxy.credentials_file: /etc/quotum/proxy/credentials.
               - { name: proxy, secret: { optional: true } }

@@ -439,7 +439,9 @@ fn default_chart_equals_kustomize_base() {
         top["secretGenerator"].as_array().unwrap().iter().map(|secret| secret["name"].as_str().unwrap()).collect();
     let secrets = Manifests::all("Secret", &chart.objects);
     let rendered: BTreeSet<&str> = secrets.iter().map(|secret| secret["metadata"]["name"].as_str().unwrap()).collect();
-    assert_eq!(generated, rendered);
+    // `helm rollback` restores the chart's Secrets, so it makes none with keys that let someone in.
+    assert_eq!(rendered, ["quotum-upstream"].into());
+    assert_eq!(generated, ["quotum-gossip", "quotum-proxy", "quotum-upstream"].into());
     let chart = documents(&read("chart/Chart.yaml")).remove(0);
     assert_eq!(chart["appVersion"], env!("CARGO_PKG_VERSION"));
     assert_eq!(top["images"][0]["newTag"], env!("CARGO_PKG_VERSION"));
@@ -486,10 +488,7 @@ fn embedded_example_sets_only_known_variables() {
     assert_eq!(config.gossip.advertise.unwrap().port(), port);
     assert_eq!(container["ports"][0]["containerPort"], port);
     let kinds: BTreeSet<&str> = manifests.objects.iter().map(|object| object["kind"].as_str().unwrap()).collect();
-    assert_eq!(
-        kinds,
-        ["ConfigMap", "NetworkPolicy", "Role", "RoleBinding", "Secret", "Service", "ServiceAccount"].into()
-    );
+    assert_eq!(kinds, ["ConfigMap", "Role", "RoleBinding", "Service", "ServiceAccount"].into());
 }
 
 #[test]
@@ -500,15 +499,12 @@ fn chart_mounts_callers_file_and_certificate_at_configured_paths() {
     fs::remove_dir_all(&root).unwrap();
     assert!(config.proxy.tls.is_some() && config.proxy.credentials.is_empty());
     assert_eq!(config.proxy.callers.keys.len(), 1);
-    let secrets = Manifests::all("Secret", &manifests.objects);
-    let entries = |volume: &str| -> Vec<String> {
-        let volumes = manifests.pod()["spec"]["volumes"].as_array().unwrap().clone();
-        let name = &volumes.iter().find(|each| each["name"] == volume).unwrap()["secret"]["secretName"];
-        let secret = secrets.iter().find(|secret| secret["metadata"]["name"] == *name).unwrap();
-        secret["data"].as_object().unwrap().keys().cloned().collect()
-    };
-    assert_eq!(entries("callers"), ["callers.yaml"]);
-    assert_eq!(entries("tls"), ["tls.crt", "tls.key"]);
+
+    let secret = manifests.one("Secret");
+    let volumes = manifests.pod()["spec"]["volumes"].as_array().unwrap().clone();
+    let volume = volumes.iter().find(|volume| volume["name"] == "tls").unwrap();
+    assert_eq!(volume["secret"]["secretName"], secret["metadata"]["name"]);
+    assert_eq!(secret["data"].as_object().unwrap().keys().collect::<Vec<_>>(), ["tls.crt", "tls.key"]);
 }
 
 #[test]

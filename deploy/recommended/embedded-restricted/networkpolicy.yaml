@@ -1,5 +1,4 @@
-# Limits gossip to the fleet's pods, and allows all TCP traffic. If your pods receive other UDP traffic,
-# add a rule for it.
+# Allows gossip between the fleet's pods. All other incoming traffic needs a policy of your own.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -20,5 +19,3 @@ spec:
       ports:
         - port: 7946
           protocol: UDP
-    - ports:
-        - protocol: TCP
