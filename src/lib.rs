@@ -68,7 +68,7 @@
 //! # Without the layer
 //!
 //! In this example, the model allows 100,000 tokens a minute and eight requests at once, each of which holds a *slot*.
-//! Each user gets 20,000 tokens a minute and $200 a month.
+//! Each user gets 20,000 tokens a minute and $200 a month. A budget needs a directory in which its usage outlives the pod.
 //!
 #![cfg_attr(feature = "pod", doc = "```")]
 #![cfg_attr(not(feature = "pod"), doc = "```ignore")]
@@ -77,7 +77,9 @@
 //! #[tokio::main]
 //! async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //!     let quotas = [Quota::tokens(100_000).per_minute()];
-//!     let builder = Builder::from_env()?.deployment("gpt-4o", quotas);
+//! #   let folder = std::env::temp_dir().join(format!("quotum-example-{}", std::process::id()));
+//! #   std::fs::create_dir(&folder).and_then(|()| std::env::set_current_dir(&folder))?;
+//!     let builder = Builder::from_env()?.state_dir("state").deployment("gpt-4o", quotas);
 //!     let limiter = builder.max_parallel_requests("gpt-4o", 8).build()?;
 //!     let users = limiter.callers("user", [Quota::tokens(20_000).per_minute()])?;
 //!     let budgets = limiter.budgets("user", [Budget::usd(200).per_month(Zone::UTC)])?;
@@ -100,6 +102,7 @@
 //!     drop(slot); // Before your caller gets the last byte.
 //!
 //!     pod.leave().await; // Hands unused quota to the other pods.
+//! #   std::fs::remove_dir_all(folder)?;
 //!     Ok(())
 //! }
 //! ```

@@ -14,6 +14,9 @@ mod system {
     pub(super) const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
     #[cfg(feature = "cluster")]
     pub(super) const HOST_NAME: &str = "/proc/sys/kernel/hostname";
+    /// The magic number of tmpfs.
+    #[cfg(feature = "pod")]
+    pub(super) const MEMORY_FILE_SYSTEM: Option<i128> = Some(0x0102_1994);
 
     pub(super) fn kernel_value(name: &str) -> std::io::Result<String> {
         std::fs::read_to_string(name)
@@ -31,6 +34,8 @@ mod system {
     pub(super) const BOOT_ID: &str = "kern.bootsessionuuid";
     #[cfg(feature = "cluster")]
     pub(super) const HOST_NAME: &str = "kern.hostname";
+    #[cfg(feature = "pod")]
+    pub(super) const MEMORY_FILE_SYSTEM: Option<i128> = None;
 
     pub(super) fn kernel_value(name: &str) -> std::io::Result<String> {
         Ctl::new(name).and_then(|ctl| ctl.value_string()).map_err(|error| std::io::Error::other(error.to_string()))
@@ -64,6 +69,14 @@ pub(crate) fn boot_id() -> io::Result<u128> {
 #[cfg(feature = "cluster")]
 pub(crate) fn host_name() -> Option<String> {
     Some(trimmed(&system::kernel_value(system::HOST_NAME).ok()?).to_owned()).filter(|name| !name.is_empty())
+}
+
+/// Returns whether a directory is in memory, or will be once it has been created.
+#[cfg(feature = "pod")]
+pub(crate) fn is_in_memory(folder: &std::path::Path) -> bool {
+    let Ok(folder) = std::path::absolute(folder) else { return false };
+    let file_system = folder.ancestors().find_map(|existing| rustix::fs::statfs(existing).ok());
+    file_system.is_some_and(|found| Some(found.f_type.into()) == system::MEMORY_FILE_SYSTEM)
 }
 
 fn uuid(text: &str) -> Option<u128> {

@@ -71,6 +71,9 @@ use crate::limiter::silent_peers::SilentPeer;
 use crate::poison::IgnorePoison;
 use crate::{Claim, SlotStatus, Status, Unit};
 
+/// The start of the names of all metrics that have the label `team`.
+pub(crate) const TEAM_METRICS: &str = "quotum_team_";
+
 /// The latency of one in this many decisions is recorded.
 const DECISION_SAMPLE: u64 = 4;
 

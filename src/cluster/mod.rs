@@ -176,6 +176,9 @@ pub enum JoinError {
     /// The configured gossip interval is out of range.
     #[error("the gossip interval {0:?} is not between 10 ms and 10 s. The default is 100ms")]
     Interval(Duration),
+    /// The limiter has a budget, but the pod has no lasting state directory.
+    #[error(transparent)]
+    Budget(#[from] crate::BudgetError),
     /// The seeds are invalid.
     #[error(transparent)]
     Seeds(#[from] SeedError),

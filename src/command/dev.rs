@@ -153,8 +153,10 @@ async fn start_once(options: &Options, folder: &Folder) -> Result<Option<Vec<Pod
 
         // The pods inherit the environment for its upstream API keys, but not quotum's own settings, which configure
         // a single pod. Each pod needs its own state directory.
+        // It is temporary, which a pod with a budget would reject if it knew that it runs on Kubernetes.
+        let is_withheld = |name: &str| is_setting(name) || name == "KUBERNETES_SERVICE_HOST";
         let mut variables: Vec<_> =
-            std::env::vars_os().filter(|(name, _)| !name.to_str().is_some_and(is_setting)).collect();
+            std::env::vars_os().filter(|(name, _)| !name.to_str().is_some_and(is_withheld)).collect();
         variables.push(("QUOTUM_STATE_DIR".into(), folder.path.join(&name).into()));
         if std::env::var_os("RUST_LOG").is_none() {
             variables.push(("RUST_LOG".into(), "warn".into()));

@@ -147,6 +147,7 @@ These variables have no flag. The config field that each one sets is in parenthe
   QUOTUM_CLOCK_AHEAD   Maximum clock lead over the provider (node.clock_ahead) [default: each deployment's edge]
   QUOTUM_MAX_CALLERS   How many callers each per-caller limit tracks in a window (node.max_callers) [default: 100000]
   QUOTUM_ADMIN_CREDENTIALS_FILE  The only keys that authorize operators (admin.credentials_file) [default: none]
+  QUOTUM_METRICS_CREDENTIALS_FILE  Keys that can only read metrics (admin.metrics_credentials_file) [default: none]
   QUOTUM_ADMIN_KEY     The operator's key that the commands status, budget and forget send [default: none]
   QUOTUM_UPSTREAM_HTTP Set to 1.1 to turn HTTP/2 to upstreams off (proxy.upstream_http) [default: auto]
   QUOTUM_PRICES_FILE   Model prices in LiteLLM's format, for budgets (prices_file) [default: none]

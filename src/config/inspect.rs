@@ -17,6 +17,7 @@ use super::yaml::tree::Tree;
 use super::{Checked, Environment, checked, environment, file_error, understood};
 use crate::ledger::FirstWindow;
 use crate::membership::closed::{hours_and_minutes, longest_closure};
+use crate::pod::storage::Unstored;
 
 /// Top-level fields that only a configuration has.
 pub(super) const CONFIG_FIELDS: [&str; 8] =
@@ -73,6 +74,7 @@ pub fn check_path(path: &Path, offline: bool) -> Result<Vec<String>, ConfigError
 
     let mut named = super::model::capacity::of_deployments(&config);
     named.extend(first_window_warnings(&name, &config));
+    named.extend(storage_warning(&name, &config, env.unwrap_or(&|_| None)));
     if !offline {
         named.extend(config.proxy.callers_file.iter().flat_map(|path| describe_callers(path, &config.proxy.callers)));
         named.extend(config.proxy.callers.describe_quotas());
@@ -119,6 +121,13 @@ pub(super) fn first_window_warnings(name: &str, config: &super::Config) -> Vec<S
         ))
     });
     warnings.collect()
+}
+
+/// Returns a warning if a pod would not start because it could not store its budgets. It is no error here, because the
+/// pod's variables and volumes may differ from this machine's.
+fn storage_warning(name: &str, config: &super::Config, env: Environment<'_>) -> Option<String> {
+    let unstored = Unstored::of(config.state_dir.as_deref(), env).filter(|_| config.enforces_budgets())?;
+    Some(format!("{name}: warning: {}. A pod does not start without that.", unstored.explain(super::STATE_DIR)))
 }
 
 /// Returns a line if any caller's limit or any budget has a time zone. Only a running pod knows whether it is new.

@@ -49,7 +49,11 @@ pub(crate) use self::model::secret_files::stamp_of;
 pub use self::model::{identity, issuers, metrics, pattern, ratelimit, rules, scalar};
 pub use self::new_key::add_key;
 pub use crate::pod::kubernetes::Pods;
+use crate::pod::storage::Unstored;
 pub use crate::pod::{Environment, environment};
+
+/// The field that sets the state directory.
+pub(crate) const STATE_DIR: &str = "node.state_dir";
 
 /// Where the configuration of `serve` comes from, so that it can be read again.
 #[derive(Clone, Debug, Default)]
@@ -62,9 +66,22 @@ impl Source {
     /// Reads the configuration, and fits it to this process's memory limit.
     ///
     /// # Errors
-    /// As [`load`].
+    /// As [`load`], or if the pod could not store the usage of a budget.
     pub fn load(&self) -> Result<Config, ConfigError> {
         let mut config = with_process_environment(|env| load(self.path.as_deref(), env, &self.flags))?;
+
+        // A reload cannot change the state directory.
+        let unstored = || Unstored::of(config.state_dir.as_deref(), &environment).filter(|_| !config.is_dry_run);
+        config.unstored = self.flags.running.map_or_else(unstored, |running| running.unstored);
+        if let Some(unstored) = config.unstored
+            && config.enforces_budgets()
+        {
+            let place = self.file().map_or_else(|| "defaults".into(), |file| file.display().to_string());
+            let restart = if self.flags.running.is_some() { ". That takes a restart" } else { "" };
+            let message = unstored.explain(STATE_DIR) + restart;
+            let problem = Problem { place, field: STATE_DIR.into(), message, unreadable: false };
+            return Err(ConfigError { problems: vec![problem] });
+        }
 
         if let Some(limit) = cgroup::memory_limit() {
             memory::fit(&mut config, limit);

@@ -55,6 +55,10 @@ pub(super) struct Inner {
     /// The log's writer has a weak reference to it.
     pub(super) core: Arc<Mutex<Core>>,
     pub(super) callers: Registry,
+    #[cfg(feature = "pod")]
+    pub(super) state_dir: Option<std::path::PathBuf>,
+    /// Why no budget may be defined. A pod that could not store its usage sets this.
+    pub(super) budgets_refused: std::sync::OnceLock<String>,
 }
 
 pub(super) struct Core {

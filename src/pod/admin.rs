@@ -90,6 +90,11 @@ pub trait AdminPod: Send + Sync {
         None
     }
 
+    /// Returns the file of keys that can read the metrics of teams, and do nothing else.
+    fn metrics_credentials_file(&self) -> Option<&Path> {
+        None
+    }
+
     /// Returns the usage of the deployments' budgets.
     fn budgets(&self) -> Vec<AccountUsage> {
         Vec::new()
@@ -385,12 +390,27 @@ async fn readyz(State(pod): State<Arc<dyn AdminPod>>) -> Response<Body> {
     }
 }
 
-async fn show_metrics(State(pod): State<Arc<dyn AdminPod>>, headers: HeaderMap) -> Response<Body> {
-    let metrics = metrics(&*pod);
-    if accepts_openmetrics(&headers) {
+async fn show_metrics(State(pod): State<Arc<dyn AdminPod>>, request: Request) -> Response<Body> {
+    let metrics = metrics_for(&*pod, &request);
+    if accepts_openmetrics(request.headers()) {
         return text(StatusCode::OK, OPENMETRICS_TEXT, metrics);
     }
     text(StatusCode::OK, CLASSIC_TEXT, telemetry::classic(&metrics))
+}
+
+/// Returns the metrics that a scraper may see. Those of teams need an operator, or a key for metrics.
+pub(crate) fn metrics_for(pod: &dyn AdminPod, request: &Request) -> String {
+    let all = metrics(pod);
+    let has_key = pod.metrics_credentials_file().is_some_and(|path| operator::has_credential(path, request.headers()));
+    if has_key || is_trusted(pod, request) {
+        return all;
+    }
+
+    let public: String = all.split_inclusive('\n').filter(|line| !line.starts_with(telemetry::TEAM_METRICS)).collect();
+    if public.len() < all.len() {
+        operator::log_withheld_metrics(pod.metrics_credentials_file());
+    }
+    public
 }
 
 /// Returns whether a scraper accepts OpenMetrics instead of Prometheus' classic text format.
@@ -428,6 +448,9 @@ async fn show_status(State(pod): State<Arc<dyn AdminPod>>, request: Request) -> 
         for limit in &mut status.would_refuse {
             limit.callers.clear();
         }
+        for caller in &mut status.held_by_bounds {
+            caller.who = "(hidden)".into();
+        }
     }
 
     let status = serde_json::to_string_pretty(&status).expect("all map keys are strings");
@@ -446,7 +469,10 @@ pub(crate) fn is_trusted(pod: &dyn AdminPod, request: &Request) -> bool {
 pub(crate) fn unauthorized(pod: &dyn AdminPod, action: &str) -> Response<Body> {
     let advice = match pod.credentials_file() {
         Some(_) => "Send a credential from this pod's admin credentials file. Commands read it from QUOTUM_ADMIN_KEY",
-        None => "Connect from loopback without a proxy in between, or send a credential that this pod accepts",
+        None => {
+            "Connect from loopback without a proxy in between, or give the pod a file of operators' keys in \
+                 QUOTUM_ADMIN_CREDENTIALS_FILE and send one of them"
+        }
     };
     refusal::invalid(
         StatusCode::UNAUTHORIZED,

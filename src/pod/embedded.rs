@@ -17,6 +17,7 @@ use super::admin::{self, AdminPod};
 use super::preset::Choices;
 use super::reread::{self, Files, Reread};
 use super::settings::{self, EnvError, PRESET_VARIABLE};
+use super::storage::Unstored;
 use super::{alone, environment, shutdown, startup};
 use crate::cluster::{Cluster, ClusterConfig, JoinError, Seeds};
 use crate::layer::parts::CallerEstimates;
@@ -49,6 +50,7 @@ struct State {
     telemetry: Arc<Telemetry>,
     is_draining: Arc<AtomicBool>,
     credentials_file: OnceLock<PathBuf>,
+    metrics_credentials_file: OnceLock<PathBuf>,
     choices: Choices,
 }
 
@@ -68,8 +70,9 @@ impl Pod {
     /// Joins the fleet that [`ClusterConfig::from_env`] describes, or runs alone without `QUOTUM_SEEDS`.
     ///
     /// It also reloads `QUOTUM_GOSSIP_KEY_FILE` when that changes, serves [`Pod::router`] at `QUOTUM_ADMIN_LISTEN`, and
-    /// reads [`Pod::linger`] from `QUOTUM_LINGER` and [`Pod::admin_credentials_file`] from
-    /// `QUOTUM_ADMIN_CREDENTIALS_FILE`. If `QUOTUM_LOST_PODS` is set, it overrides [`Limiter::set_lost_pods`].
+    /// reads [`Pod::linger`] from `QUOTUM_LINGER`, [`Pod::admin_credentials_file`] from `QUOTUM_ADMIN_CREDENTIALS_FILE`
+    /// and [`Pod::metrics_credentials_file`] from `QUOTUM_METRICS_CREDENTIALS_FILE`.
+    /// If `QUOTUM_LOST_PODS` is set, it overrides [`Limiter::set_lost_pods`].
     /// The limiter's [preset](Builder::preset) selects the defaults, so `QUOTUM_PRESET` needs [`Builder::from_env`].
     /// So does `QUOTUM_DRY_RUN`.
     ///
@@ -120,6 +123,9 @@ impl Pod {
         if let Some(path) = credentials_file {
             pod = pod.admin_credentials_file(path);
         }
+        if let Some(path) = settings::metrics_credentials_file(&environment) {
+            pod = pod.metrics_credentials_file(path);
+        }
 
         if let Some(path) = key_file
             && let Some(cluster) = &pod.cluster
@@ -141,7 +147,7 @@ impl Pod {
     /// `config` applies as it is. If the limiter has [`Preset::NeverExceed`], pass that to [`ClusterConfig::preset`] too.
     ///
     /// # Errors
-    /// As [`Cluster::start`].
+    /// As [`Cluster::start`], or if the limiter has a budget but no lasting [state directory](Builder::state_dir).
     pub async fn start(limiter: &Limiter, config: ClusterConfig) -> Result<Self, JoinError> {
         let preset = limiter.preset().unwrap_or_default();
         if preset != Preset::default() && config.seeds != Seeds::Alone {
@@ -162,8 +168,13 @@ impl Pod {
         config: ClusterConfig,
         admin: Option<&TcpListener>,
     ) -> Result<Self, JoinError> {
-        let choices = Choices::of_gossip(&config, None);
+        if let Some(unstored) = Unstored::of(limiter.state_dir(), &environment)
+            && !limiter.is_dry_run()
+        {
+            limiter.refuse_budgets(unstored.explain("Builder::state_dir"))?;
+        }
 
+        let choices = Choices::of_gossip(&config, None);
         let mut tasks = JoinSet::new();
         let mut cluster = None;
         if config.seeds == Seeds::Alone {
@@ -181,6 +192,7 @@ impl Pod {
             telemetry: Arc::default(),
             is_draining: Arc::default(),
             credentials_file: OnceLock::new(),
+            metrics_credentials_file: OnceLock::new(),
             choices,
         });
 
@@ -203,6 +215,13 @@ impl Pod {
         self
     }
 
+    /// Shows the metrics of teams to scrapers that send a key from this file, which allows nothing else. It has one per
+    /// line, and is read for each request. Only the first file that is set applies.
+    pub fn metrics_credentials_file(self, path: impl Into<PathBuf>) -> Self {
+        self.state.metrics_credentials_file.get_or_init(|| path.into());
+        self
+    }
+
     /// Returns a layer whose requests appear in this pod's metrics and status. Once the pod [drains](Pod::drain), the
     /// layer's HTTP/1 responses ask their clients to reconnect.
     pub fn layer(&self, dialect: impl Dialect, deployment: impl Into<Deployment>) -> LimitLayer {
@@ -216,8 +235,8 @@ impl Pod {
     /// Returns the admin endpoints of `quotum serve`: `/livez`, `/readyz`, `/metrics`, `/status` and the page at `/`.
     /// Serve them on a port that clients cannot reach.
     ///
-    /// `POST /forget` and callers' names are only for requests from loopback, which the router recognises if it is
-    /// served with `into_make_service_with_connect_info::<SocketAddr>`.
+    /// `POST /forget`, callers' names and teams' metrics are only for requests from loopback, which the router
+    /// recognises if it is served with `into_make_service_with_connect_info::<SocketAddr>`.
     pub fn router(&self) -> Router {
         admin::routes(self.state.clone())
     }
@@ -318,6 +337,10 @@ impl AdminPod for State {
 
     fn credentials_file(&self) -> Option<&Path> {
         self.credentials_file.get().map(PathBuf::as_path)
+    }
+
+    fn metrics_credentials_file(&self) -> Option<&Path> {
+        self.metrics_credentials_file.get().map(PathBuf::as_path)
     }
 
     fn choices(&self) -> Choices {

@@ -20,6 +20,7 @@ pub mod settings;
 pub mod shutdown;
 mod sites;
 pub mod startup;
+pub mod storage;
 pub mod terminal;
 pub mod terms;
 pub mod variables;

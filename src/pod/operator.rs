@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
+use std::sync::Once;
 
 use axum::extract::{ConnectInfo, Request};
 use axum::http::uri::Authority;
@@ -11,6 +12,9 @@ use super::file::{self, FileError};
 
 /// The variable that names the file of operators' credentials.
 pub const CREDENTIALS_FILE: &str = "QUOTUM_ADMIN_CREDENTIALS_FILE";
+
+/// The variable that names the file of keys that can only read metrics.
+pub(crate) const METRICS_CREDENTIALS_FILE: &str = "QUOTUM_METRICS_CREDENTIALS_FILE";
 
 /// The starts of the names of headers that proxies and service meshes add.
 const FORWARDING: [&str; 10] = [
@@ -69,6 +73,19 @@ pub fn credentials(path: &Path) -> Result<Vec<String>, FileError> {
     let lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
     let all: Vec<String> = lines.map(str::to_owned).collect();
     if all.is_empty() { Err(FileError::unusable(path, "has no credential. Write one per line")) } else { Ok(all) }
+}
+
+/// Logs once why a scraper got no metrics of teams. `file` has the keys for metrics.
+pub(super) fn log_withheld_metrics(file: Option<&Path>) {
+    static LOGGED: Once = Once::new();
+    LOGGED.call_once(|| {
+        let fix = match file.map(credentials) {
+            None => format!("Set {METRICS_CREDENTIALS_FILE} to a file with a key, and have the scraper send that key"),
+            Some(Err(error)) => format!("Its file of keys is unusable: {error}"),
+            Some(Ok(_)) => format!("Have it send a key from {METRICS_CREDENTIALS_FILE} as a bearer token"),
+        };
+        tracing::warn!(event = "config_remark", "A scraper got no metrics of teams. {fix}.");
+    });
 }
 
 /// Returns whether the headers have a credential that the file lists now. Hashes are compared in constant time.

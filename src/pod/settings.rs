@@ -205,6 +205,11 @@ pub fn admin_credentials_file(env: Environment<'_>) -> Result<Option<PathBuf>, E
     })
 }
 
+/// Returns the file of keys that can only read metrics, if one is set.
+pub fn metrics_credentials_file(env: Environment<'_>) -> Option<PathBuf> {
+    std::path::absolute(env(super::operator::METRICS_CREDENTIALS_FILE)?).ok()
+}
+
 /// Returns how long a pod keeps serving after its shutdown has begun.
 pub(super) fn linger(env: Environment<'_>) -> Result<Duration, EnvError> {
     read(env, "QUOTUM_LINGER", |text| duration_within(text, Duration::ZERO, DAY / 24)).map(Option::unwrap_or_default)

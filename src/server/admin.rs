@@ -13,6 +13,7 @@ use super::auth::credentials::Credentials;
 use super::budgets::endpoint::{self, Sources};
 use crate::Limiter;
 use crate::cluster::Cluster;
+use crate::config::Secret;
 use crate::pod::admin::{self, AdminPod};
 use crate::pod::preset::Choices;
 use crate::poison::IgnorePoison;
@@ -27,10 +28,12 @@ pub(crate) struct Admin {
     /// The limiter for the current configuration.
     limiter: Mutex<Limiter>,
     cluster: Option<Arc<Cluster>>,
-    credentials: Arc<Credentials>,
+    /// LiteLLM's master key, which is an operator's there too.
+    master_key: Credentials,
     telemetry: Arc<Telemetry>,
     draining: AtomicBool,
     pub(super) credentials_file: OnceLock<PathBuf>,
+    pub(super) metrics_credentials_file: OnceLock<PathBuf>,
     pub(super) gossip: OnceLock<Choices>,
     pub(super) sources: Arc<Sources>,
 }
@@ -39,16 +42,17 @@ impl Admin {
     pub(crate) fn new(
         limiter: Limiter,
         cluster: Option<Arc<Cluster>>,
-        credentials: Arc<Credentials>,
+        master_key: &[Secret],
         telemetry: Arc<Telemetry>,
     ) -> Arc<Self> {
         Arc::new(Self {
             limiter: Mutex::new(limiter),
             cluster,
-            credentials,
+            master_key: Credentials::new(master_key),
             telemetry,
             draining: AtomicBool::new(false),
             credentials_file: OnceLock::new(),
+            metrics_credentials_file: OnceLock::new(),
             gossip: OnceLock::new(),
             sources: Arc::default(),
         })
@@ -93,6 +97,10 @@ impl AdminPod for Admin {
 
     fn credentials_file(&self) -> Option<&Path> {
         self.credentials_file.get().map(PathBuf::as_path)
+    }
+
+    fn metrics_credentials_file(&self) -> Option<&Path> {
+        self.metrics_credentials_file.get().map(PathBuf::as_path)
     }
 
     fn is_draining(&self) -> bool {
@@ -140,6 +148,6 @@ impl AdminPod for Admin {
     }
 
     fn trusts(&self, headers: &HeaderMap) -> bool {
-        self.credentials.accept(headers)
+        self.master_key.accept(headers)
     }
 }

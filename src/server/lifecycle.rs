@@ -88,9 +88,12 @@ impl Pod {
             |deployment| clients.get(deployment, client),
         )?;
 
-        let admin = Admin::new(limiter.clone(), cluster.clone(), credentials.clone(), telemetry.clone());
+        let admin = Admin::new(limiter.clone(), cluster.clone(), &config.proxy.fixed_credentials, telemetry.clone());
         if let Some(path) = &config.admin_credentials_file {
             admin.credentials_file.get_or_init(|| path.clone());
+        }
+        if let Some(path) = &config.metrics_credentials_file {
+            admin.metrics_credentials_file.get_or_init(|| path.clone());
         }
         admin.gossip.get_or_init(|| config.gossip.choices());
         admin.sources.proxy.get_or_init(|| proxy.clone());

@@ -8,6 +8,7 @@ mod announce;
 mod auth;
 mod background_files;
 mod budgets;
+mod callers_file;
 mod downstream;
 mod fd_limit;
 pub mod lifecycle;
@@ -35,7 +36,6 @@ pub use self::auth::jwt::fuzz::jwt as fuzz_jwt;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::sync::Arc;
 
-use self::auth::credentials;
 use self::downstream::connection;
 use self::downstream::tls;
 use self::downstream::workers;
@@ -386,6 +386,5 @@ fn seeds(gossip: &Gossip) -> Result<Seeds, StartError> {
 
 /// Returns the admin router for a standalone limiter, without a cluster or a proxy.
 pub fn admin_alone(limiter: Limiter) -> axum::Router {
-    let credentials = Arc::new(credentials::Credentials::new(&[]));
-    admin::Admin::new(limiter, None, credentials, Arc::new(Telemetry::new())).router()
+    admin::Admin::new(limiter, None, &[], Arc::new(Telemetry::new())).router()
 }

@@ -90,8 +90,11 @@ impl Pod {
 
 impl Reload {
     pub(super) fn new(pod: Pod, config: Config, mut source: Source, client: Box<MakeClient>) -> Self {
-        source.flags.running =
-            Some(crate::config::Running { preset: config.preset, lost_pods: config.gossip.lost_pods });
+        source.flags.running = Some(crate::config::Running {
+            preset: config.preset,
+            lost_pods: config.gossip.lost_pods,
+            unstored: config.unstored,
+        });
         let Pod { limiter, proxy, admin, telemetry, clients, .. } = pod;
         let result = telemetry.reload_states().add();
         Self { state: State::new(config, clients), source, limiter, proxy, admin, result, telemetry, client }
@@ -301,6 +304,7 @@ fn needs_restart(running: &Config, read: &Config) -> Vec<&'static str> {
         ("proxy.upstream_http", running.proxy.network.is_http1 != read.proxy.network.is_http1),
         ("admin.listen", running.admin != read.admin),
         ("admin.credentials_file", running.admin_credentials_file != read.admin_credentials_file),
+        ("admin.metrics_credentials_file", running.metrics_credentials_file != read.metrics_credentials_file),
         ("rls.listen", old_rls.map(|rls| rls.grpc) != new_rls.map(|rls| rls.grpc)),
         ("rls.http", old_rls.map(|rls| rls.http) != new_rls.map(|rls| rls.http)),
         ("rls.rules", old_rls.map(|rls| &rls.path) != new_rls.map(|rls| &rls.path)),

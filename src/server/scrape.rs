@@ -12,7 +12,7 @@ use axum::response::{IntoResponse, Response};
 use super::admin::Admin;
 use crate::config::model::metrics::Export;
 use crate::envoy::{Format, Service};
-use crate::pod::admin::{CLASSIC_TEXT, OPENMETRICS_TEXT, accepts_openmetrics, metrics};
+use crate::pod::admin::{CLASSIC_TEXT, OPENMETRICS_TEXT, accepts_openmetrics, metrics_for};
 use crate::telemetry::classic;
 
 /// The sources of a scrape.
@@ -46,7 +46,7 @@ impl Scrape {
             let response = if !(path == own || own.ends_with('/') && path.starts_with(own)) {
                 (StatusCode::NOT_FOUND, format!("Not found. Metrics are at {own}.\n")).into_response()
             } else if is_read(&request) {
-                self.respond(Format::Classic, true)
+                self.respond(&request, Format::Classic, true)
             } else {
                 (StatusCode::METHOD_NOT_ALLOWED, [(header::ALLOW, "GET,HEAD")]).into_response()
             };
@@ -57,15 +57,15 @@ impl Scrape {
     fn on_admin_port(&self, request: &Request) -> Option<Response> {
         let path = is_read(request).then(|| request.uri().path())?;
         if self.export.as_ref().is_some_and(|export| export.listen.is_none() && export.path == path) {
-            return Some(self.respond(Format::Classic, true));
+            return Some(self.respond(request, Format::Classic, true));
         }
 
         let format = if accepts_openmetrics(request.headers()) { Format::OpenMetrics } else { Format::Classic };
-        (path == "/metrics").then(|| self.respond(format, false))
+        (path == "/metrics").then(|| self.respond(request, format, false))
     }
 
-    fn respond(&self, format: Format, with_values: bool) -> Response {
-        let own = metrics(&*self.admin);
+    fn respond(&self, request: &Request, format: Format, with_values: bool) -> Response {
+        let own = metrics_for(&*self.admin, request);
         let (content_type, own) = match format {
             Format::Classic => (CLASSIC_TEXT, classic(&own)),
             Format::OpenMetrics => (OPENMETRICS_TEXT, own),

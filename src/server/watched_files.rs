@@ -1,12 +1,11 @@
 //! The files that a pod reloads while running (keys, callers, certificates and rules), and how each is applied.
 //! `pod::reread` decides when they are read.
 
-use std::cell::RefCell;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::auth::callers::Callers;
 use super::auth::credentials::Credentials;
+use super::callers_file;
 use super::downstream::tls::Tls;
 use crate::cluster::Cluster;
 use crate::config;
@@ -45,7 +44,7 @@ pub(super) fn files(
     }
 
     if let (Some(path), Some(callers)) = (config.proxy.callers_file.clone(), callers.cloned()) {
-        all.push(callers_file(config, path, callers));
+        all.push(callers_file::watch(config, path, callers));
     }
 
     let rls_files = config.rls.as_ref().and_then(|rls| Some(rls.grpc_tls.clone()?.tls));
@@ -74,50 +73,6 @@ pub(super) fn files(
     }
 
     Files::new(all, log)
-}
-
-/// Returns a watcher that applies a changed callers file, and logs its new warnings.
-fn callers_file(config: &Config, path: PathBuf, callers: Arc<Callers>) -> Reread {
-    // Warnings about the file at startup were already logged with the configuration's warnings.
-    let of_models = config.proxy.callers.model_warnings(&path, config.deployments.iter().map(Arc::as_ref));
-    let logged = RefCell::new([config.proxy.callers.warnings(&path), of_models].concat());
-
-    let read = path.clone();
-    let priced = callers.clone();
-    Reread::of(
-        "callers file",
-        // A file that was rejected for a missing price is tried again when that price has been added.
-        move || {
-            let deployments = priced.deployments();
-            let file = secret_files::read(&read)?;
-            let may_have_budgets = file.windows(3).any(|word| word.eq_ignore_ascii_case(b"usd"));
-            let unpriced = deployments.iter().filter(|deployment| may_have_budgets && deployment.dollars.lacks_price());
-            Ok((file, Vec::from_iter(unpriced.map(|deployment| deployment.id.clone()))))
-        },
-        move |(found, _)| {
-            let new = config::read_callers(&path, &found)?;
-            let deployments = callers.deployments();
-            let is_limited = new.budgets_apply(deployments.iter().map(|deployment| &**deployment));
-            if let Some(unpriced) =
-                deployments.iter().find(|deployment| deployment.dollars.lacks_price() && is_limited(deployment))
-            {
-                let id = &unpriced.id;
-                let why = format!(
-                    "has a dollar limit, but the deployment `{id}` has no price. Give it a `price`, or set \
-                     prices_file"
-                );
-                return Err(FileError::unusable(&path, why));
-            }
-            callers.replace(&new).map_err(|error| FileError::unusable(&path, error.to_string()))?;
-
-            let of_models = new.model_warnings(&path, deployments.iter().map(Arc::as_ref));
-            let before = logged.replace([new.warnings(&path), of_models].concat());
-            for warning in logged.borrow().iter().filter(|warning| !before.contains(warning)) {
-                tracing::warn!(event = "config_remark", "{warning}");
-            }
-            Ok(())
-        },
-    )
 }
 
 /// Returns a watcher that applies a changed certificate to new connections.

@@ -13,7 +13,8 @@ async fn alone(limiter: &Limiter) -> Pod {
 
 async fn get(pod: &Pod, path: &str) -> String {
     let router = axum::Router::new().fallback("the host's own").merge(pod.router());
-    let response = router.oneshot(Request::get(path).body(Body::empty()).unwrap()).await.unwrap();
+    let local = axum::extract::ConnectInfo(std::net::SocketAddr::from(([127, 0, 0, 1], 1)));
+    let response = router.oneshot(Request::get(path).extension(local).body(Body::empty()).unwrap()).await.unwrap();
     String::from_utf8_lossy(&to_bytes(response.into_body(), 1 << 20).await.unwrap()).into()
 }
 
@@ -117,4 +118,18 @@ async fn rejection_at_an_unused_limit_is_counted() {
 
     assert_ne!(ask(&app, "a").await, "d");
     assert!(get(&pod, "/metrics").await.contains("quotum_refused_below_limit_total{deployment=\"d\"} 1\n"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn budget_needs_a_state_directory_before_and_after_the_start() {
+    let budget = [quotum::Budget::usd(5).per_month(quotum::ledger::Zone::UTC)];
+
+    let early = builder().build().unwrap();
+    early.budgets("user", budget).unwrap();
+    let error = Pod::start(&early, ClusterConfig::new(Seeds::Alone)).await.unwrap_err();
+    assert!(error.to_string().contains("Set Builder::state_dir"), "{error}");
+
+    let late = builder().build().unwrap();
+    let _pod = alone(&late).await;
+    assert!(matches!(late.budgets("user", budget), Err(quotum::BudgetError::Unstored(_))));
 }

@@ -10,8 +10,8 @@ fn start(folder: &Folder, stub: &Pod, settings: &str) -> Pod {
     let upstream = stub.addr("stub");
     Pod::start(
         folder,
-        &format!("deployments: [{{ model: m, upstream: 'http://{upstream}/v1', wait: 10m, {settings} }}]"),
-        &[],
+        &format!("deployments: [{{ id: m, model: m, upstream: 'http://{upstream}/v1', wait: 10m, {settings} }}]"),
+        &[("QUOTUM_STATE_DIR", "state")],
     )
 }
 

@@ -21,7 +21,7 @@ fn prices_are_reloaded_and_a_missing_one_is_never_accepted() {
     let stub = Pod::start_stub(&folder);
     let budget = callers("limits: [{ unit: usd, amount: 10, kind: year }]");
     let config = format!(
-        "proxy: {{ callers_file: '{}' }}\n\
+        "proxy: {{ callers_file: '{}' }}\nnode: {{ state_dir: state }}\n\
          prices_file: '{}'\ndeployments: [{{ model: m, upstream: 'http://{}/v1', unlimited: true }}]",
         folder.write("callers.yaml", &budget),
         folder.write("prices.json", &prices("other", 1.0)),

@@ -54,7 +54,7 @@ fn only_a_deployments_bucket_has_a_default_burst() {
         (code, (stdout + &stderr).replace(&folder.write("file.yaml", ""), ""))
     };
     let deployment = |limit: &str| {
-        let fields = "model: m, upstream: 'http://127.0.0.1:9/v1', price: { input: 1, output: 1 }";
+        let fields = "id: m, model: m, upstream: 'http://127.0.0.1:9/v1', price: { input: 1, output: 1 }";
         check(&format!("deployments: [{{ {fields}, limits: [{{ kind: bucket, {limit} }}] }}]"))
     };
     for (limit, burst) in [

@@ -20,7 +20,7 @@ fn callers(rules: &str) -> String {
 
 fn config(deployment: &str) -> String {
     format!(
-        "proxy: {{ callers_file: callers.yaml }}\n\
+        "proxy: {{ callers_file: callers.yaml }}\nnode: {{ state_dir: state }}\n\
          deployments: [{{ id: a, model: m, upstream: STUB, {PRICE}, {deployment} }}]"
     )
 }

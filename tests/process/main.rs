@@ -4,6 +4,7 @@ mod harness;
 
 mod api_keys;
 mod batches;
+mod budget_storage;
 mod budgets;
 mod capacity;
 mod client_paths;

@@ -182,7 +182,7 @@ fn dollars_of_callers_and_deployments_are_shown_and_corrected() {
     // A request uses 10 input and 20 output tokens, which cost $0.50.
     let deployment = "price: { input: 10000, output: 20000 }, budget_id: openai, \
                       limits: [{ unit: usd, amount: 1000, kind: year }]";
-    let pod = &start(rules, deployment, "node: { max_callers: 1000 }");
+    let pod = &start(rules, deployment, "node: { max_callers: 1000, state_dir: state }");
     assert_eq!(served(pod, ALICE, 2), 2);
     until("both requests are settled", || usage(pod, "each=user&value=alice") == json!({"usd/year": [1, 200]}));
     assert_prints(pod, "user=alice --add $11.50", 0, "Changed usage (usd, year) from $1.00 to $12.50.");
@@ -211,4 +211,38 @@ fn max_callers_bounds_the_callers_of_a_limit() {
     let as_user = |user: &str| served(pod, &format!("authorization: Bearer gateway\r\nx-user: {user}\r\n"), 1);
     assert_eq!(["a", "b", "c", "a"].map(as_user), [1, 1, 0, 1]);
     assert_prints(pod, "user=c --unit requests --add 1", 1, "node.max_callers");
+}
+
+#[test]
+fn clients_and_scrapers_keys_make_no_operator_and_only_a_scraper_sees_teams() {
+    let config = "proxy: { callers_file: callers.yaml, credentials_file: clients }\n\
+                  admin: { metrics_credentials_file: scrapers }\n\
+                  deployments: [{ model: m, upstream: STUB, unlimited: true }]";
+    let callers = format!("callers:\n{USERS}{}", KEYS.replace("team: red", "team: falcon"));
+    let pod = Pod::with_stub(config, &[("callers.yaml", &callers), ("clients", "client")]);
+    assert_eq!(served(&pod, ALICE, 1), 1);
+
+    // A forwarding header makes a request count as remote.
+    let remote = |key: &str, method: &str, path: &str| {
+        let headers = format!("via: 1.1 relay\r\nauthorization: Bearer {key}\r\n");
+        crate::harness::http_request(pod.addr("admin"), method, path, &headers, "{}")
+    };
+    until("the team's request is counted", || pod.metrics().contains("falcon"));
+    assert!(!remote("scraper", "GET", "/metrics").contains("falcon"));
+    pod.await_log("A scraper got no metrics of teams. Its file of keys is unusable");
+
+    pod.folder.write("scrapers", "scraper");
+    assert!(remote("scraper", "GET", "/metrics").contains("falcon"));
+    for key in ["client", "alice", "stranger"] {
+        let metrics = remote(key, "GET", "/metrics");
+        assert!(metrics.contains("\nquotum_ready 1") && !metrics.contains("falcon"), "{metrics}");
+    }
+
+    for key in ["client", "scraper"] {
+        for path in ["/budgets", "/forget"] {
+            assert!(remote(key, "POST", path).starts_with("HTTP/1.1 401"), "{key} {path}");
+        }
+        assert!(!remote(key, "GET", "/status").contains("alice"));
+    }
+    assert!(pod.chat("authorization: Bearer scraper\r\n").starts_with("HTTP/1.1 401"));
 }

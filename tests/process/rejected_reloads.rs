@@ -77,6 +77,31 @@ fn a_callers_file_without_keys_revokes_every_key() {
 }
 
 #[test]
+fn a_key_that_a_rejected_file_lacks_stops_working() {
+    let both = format!("keys:\n  - sha256: {ALICE}\n  - sha256: {BOB}\n");
+    let pod = start(CALLERS_FILE, "", &[("callers.yaml", &both)]);
+    let statuses = || ["alice", "bob"].map(|key| chat(&pod, Some(key)));
+
+    for mistake in [
+        "callers: [{ each: key, limits: [{ unit: tokens, amount: 9, widow: 60s }] }]",
+        "callers: [{ each: key, limits: [{ unit: usd, amount: 9, kind: month }] }]",
+        "callers: [{ each: key",
+    ] {
+        pod.reload("callers.yaml", &format!("{mistake}\n{}", alice_only()));
+        await_rejection(&pod, "callers.yaml", "callers.yaml");
+        assert_eq!(statuses(), [200, 401], "{mistake}");
+
+        pod.reload("callers.yaml", &both);
+        await_no_rejection(&pod);
+        assert_eq!(statuses(), [200, 200]);
+    }
+
+    pod.reload("callers.yaml", &both[..both.len() - 9]);
+    await_rejection(&pod, "callers.yaml", "not a SHA-256 hash");
+    assert_eq!(statuses(), [200, 200]);
+}
+
+#[test]
 fn a_proxy_that_starts_without_keys_is_closed() {
     for open in ["false", "true"] {
         let pod = start(&format!("{CALLERS_FILE}, open: {open}"), "", &[("callers.yaml", "keys: []")]);

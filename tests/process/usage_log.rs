@@ -133,17 +133,17 @@ fn check_config_warns_about_a_limit_longer_than_a_day_without_a_state_directory(
         assert_eq!(code, 0, "{text}");
         text.contains("Set node.state_dir")
     };
-    let deployments = |kind| {
-        let limits =
-            json!([{"unit": "requests", "amount": 9, "window": "7d"}, {"unit": "usd", "amount": 9, "kind": kind}]);
-        json!([{"model": "m", "upstream": "http://127.0.0.1:1/v1", "price": {"input": 1, "output": 1}, "limits": limits}])
+    let deployments = |unit| {
+        let limits = json!([{"unit": unit, "amount": 9, "window": "7d"}]);
+        let price = json!({"input": 1, "output": 1});
+        json!([{"id": "m", "model": "m", "upstream": "http://127.0.0.1:1/v1", "price": price, "limits": limits}])
     };
     let proxy = json!({"callers_file": callers(&folder)});
-    assert!(!warns(json!({"deployments": deployments("day")})));
-    assert!(warns(json!({"deployments": deployments("week")})));
-    assert!(warns(json!({"deployments": deployments("day"), "proxy": proxy})));
+    assert!(!warns(json!({"deployments": deployments("requests")})));
+    assert!(warns(json!({"deployments": deployments("usd")})));
+    assert!(warns(json!({"deployments": deployments("requests"), "proxy": proxy})));
     assert!(!warns(
-        json!({"deployments": deployments("week"), "proxy": proxy, "node": {"state_dir": folder.path("state")}})
+        json!({"deployments": deployments("usd"), "proxy": proxy, "node": {"state_dir": folder.path("state")}})
     ));
 }
 

@@ -6,10 +6,12 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use crate::pod::message::Template;
 use quotum::cluster::{ClusterConfig, JoinError, Seeds};
 use quotum::layer::parts::Overruns;
 use quotum::ledger::LostPods;
 use quotum::pod::preset::Choices;
+use quotum::pod::storage::Unstored;
 use quotum::pod::{environment, settings};
 use quotum::{Builder, EnvError, Preset};
 
@@ -83,6 +85,7 @@ pub(crate) struct Settings {
     pub(crate) state_dir: Option<PathBuf>,
     pub(crate) admin: Option<SocketAddr>,
     pub(crate) admin_credentials_file: Option<PathBuf>,
+    pub(crate) metrics_credentials_file: Option<PathBuf>,
     /// Only the LiteLLM callback has this setting.
     pub(crate) overruns: Option<Overruns>,
 }
@@ -121,8 +124,21 @@ impl Settings {
             state_dir,
             admin,
             admin_credentials_file,
+            metrics_credentials_file: settings::metrics_credentials_file(&env),
             overruns: None,
         })
+    }
+
+    /// Checks that the pod can store the usage of these limits.
+    ///
+    /// # Errors
+    /// If one is a budget, and there is no lasting state directory.
+    pub(crate) fn check_storage(&self, templates: &[Template]) -> Result<(), String> {
+        let has_budget = templates.iter().flat_map(|template| &template.quotas).any(|quota| quota.budget().is_some());
+        match Unstored::of(self.state_dir.as_deref(), &environment) {
+            Some(unstored) if has_budget && !self.is_dry_run => Err(unstored.explain("join(state_dir=...)")),
+            _ => Ok(()),
+        }
     }
 
     /// Returns whether the pod takes over quota that has no holder (docs/internals/takeover.md).

@@ -144,3 +144,14 @@ def test_usage_survives_a_restart_with_a_state_directory(tmp_path):
             limiter.join(state_dir=tmp_path)
             assert used(alice) == [expected]
             alice.acquire(usd=50).settle(usd=150)
+
+
+def test_a_budget_needs_a_state_directory_before_and_after_the_join():
+    with Limiter({}) as early:
+        early.callers("user", MONTHLY)
+        with pytest.raises(ValueError, match=r"Set join\(state_dir=...\) or QUOTUM_STATE_DIR"):
+            early.join()
+    with Limiter({}) as late:
+        late.join()
+        with pytest.raises(ValueError, match="no state directory"):
+            late.callers("user", MONTHLY)

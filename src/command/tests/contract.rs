@@ -13,7 +13,7 @@ use quotum::telemetry::PodStatus;
 use serde_json::{Value, json};
 
 use super::deploy::deploy;
-use super::examples::load_yaml;
+use super::examples::{load_yaml, temp_path};
 use super::http_reference::{UNITS, error_codes, headers, routes};
 use super::monitoring::{every_event, every_metric};
 use super::reference::{Names, choices, exit_codes, fields, file, flags, section_fields, variables};
@@ -22,7 +22,58 @@ use crate::Cli;
 const FOLDER: &str = "tests/contract";
 
 /// The files of `configs/` that deliberately no longer load, each with the words of its upgrade step in the changelog.
-const BROKEN_CONFIGS: &[(&str, &str)] = &[];
+const BROKEN_CONFIGS: &[(&str, &str)] = &[
+    ("docs-budgets-3.yaml", STATE_DIR_STEP),
+    ("examples-budgets-quotum.yaml", STATE_DIR_STEP),
+    ("examples-company-gateway-quotum.yaml", STATE_DIR_STEP),
+];
+
+const STATE_DIR_STEP: &str = "Set `node.state_dir`, `QUOTUM_STATE_DIR`";
+
+/// A kind of file that 0.8.0 ran, mostly with a warning, and that a pod now rejects.
+struct Break {
+    file: &'static str,
+    error: &'static str,
+    /// The words of its upgrade step in the changelog.
+    step: &'static str,
+}
+
+const BREAKS: [Break; 6] = [
+    Break {
+        file: "deployments: [{ model: m, upstream: 'http://a/v1', price: { input: 1, output: 1 }, \
+               limits: [{ unit: usd, amount: 1, kind: month }] }]",
+        error: "budget_id: m-",
+        step: "Add the `budget_id` that the error prints",
+    },
+    Break {
+        file: "model_list: [{ model_name: m, litellm_params: { model: openai/m, api_key: k, max_budget: 1, \
+               budget_duration: 1d } }]",
+        error: "no model_info.id",
+        step: "it prints a `model_info.id`",
+    },
+    Break {
+        file: "model_list: [{ model_name: m, litellm_params: { model: openai/m, api_key: k } }]\n\
+               litellm_settings: { max_budget: 1, budget_duration: 1d }",
+        error: "max_budget needs a prices file",
+        step: "Set `QUOTUM_PRICES_FILE`",
+    },
+    Break {
+        file: "deployments: [{ model: m, upstream: 'http://a/v1', unlimited: true, price: { input: 1e-6, output: 1e-6 } }]",
+        error: "multiply it by a million",
+        step: "Multiply a price per token by a million",
+    },
+    Break {
+        file: "issuers: [{ issuer: 'https://accounts.google.com', audiences: [a] }]",
+        error: "Add require: { hd: YOURS }",
+        step: "Add the `require` that the error prints",
+    },
+    Break {
+        file: "deployments: [{ model: a, upstream: 'http://a/v1', unlimited: true, auth: passthrough }, \
+               { model: '*', upstream: 'http://b/v1', unlimited: true, auth: passthrough }]",
+        error: "Write a pattern for each provider",
+        step: "Write a pattern for each provider",
+    },
+];
 
 /// Asserts that every name in the contract file `file` is among the program's current names.
 ///
@@ -144,7 +195,7 @@ fn documented_configs_of_the_release_load_or_have_an_upgrade_step() {
     let names: Names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
     assert!(names.len() > 50, "{names:?}");
 
-    let error = |name: &String| load_yaml(&file(&format!("{FOLDER}/configs/{name}"))).err();
+    let error = |name: &String| startup_error(&file(&format!("{FOLDER}/configs/{name}")));
     let errors: BTreeMap<_, _> = names.iter().filter_map(|name| Some((name.clone(), error(name)?))).collect();
     let listed: Names = BROKEN_CONFIGS.iter().map(|(name, _)| (*name).to_owned()).collect();
     assert!(errors.keys().eq(&listed), "BROKEN_CONFIGS must list exactly the configs that fail: {errors:#?}");
@@ -153,6 +204,22 @@ fn documented_configs_of_the_release_load_or_have_an_upgrade_step() {
     for (name, step) in BROKEN_CONFIGS {
         assert!(changelog.contains(step), "CHANGELOG.md lacks the upgrade step for {name}: {step}");
     }
+
+    for Break { file, error, step } in BREAKS {
+        let found = startup_error(file).unwrap_or_default();
+        assert!(found.contains(error), "{file}: {found}");
+        assert!(changelog.contains(step), "CHANGELOG.md lacks the upgrade step: {step}");
+    }
+}
+
+/// Returns why a pod would not start with this file and without variables.
+fn startup_error(text: &str) -> Option<String> {
+    let path = temp_path("released", text);
+    fs::write(&path, text).unwrap();
+    let lines = config::check_path(&path, true).unwrap_or_default();
+    fs::remove_file(path).unwrap();
+
+    load_yaml(text).err().or_else(|| lines.into_iter().find(|line| line.contains("A pod does not start")))
 }
 
 #[test]

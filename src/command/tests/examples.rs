@@ -125,7 +125,7 @@ fn check_python(page: &str) -> Result<(), String> {
 }
 
 /// Returns a temporary file path that includes the address of `text`, so that parallel tests do not collide.
-fn temp_path(name: &str, text: &str) -> PathBuf {
+pub(super) fn temp_path(name: &str, text: &str) -> PathBuf {
     std::env::temp_dir().join(format!("quotum-page-{name}-{}-{:x}.yaml", std::process::id(), text.as_ptr() as usize))
 }
 
@@ -185,7 +185,7 @@ fn check_callers_file(text: &str) -> Result<(), String> {
     let deployment = json!({"price": {"input": 1, "output": 1}, "model": "m", "upstream": "http://127.0.0.1:1/v1", "limits": limits});
     fs::write(&callers, text).unwrap();
     fs::write(&whole, json!({"proxy": {"callers_file": callers}, "deployments": [deployment]}).to_string()).unwrap();
-    let read = config::Source { path: Some(whole.clone()), ..config::Source::default() }.load();
+    let read = config::load(Some(&whole), &|_| None, &config::Flags::default());
     [callers, whole].iter().for_each(|path| fs::remove_file(path).unwrap());
     match read {
         Ok(read) if read.proxy.callers == Default::default() => Err("the callers file is empty".into()),

@@ -47,6 +47,13 @@ pub(super) fn issuers(check: &mut Check<'_>, written: Vec<Spanned<RawIssuer>>, s
         let mut entry = Entry { check, source, at, field: format!("issuers[{i}]") };
         let Some(issuer) = entry.issuer(&value) else { continue };
 
+        if let Some(claim) = issuer.missing_requirement() {
+            let name = &issuer.name;
+            let message =
+                format!("is needed, because anyone can get a JWT from {name}. Add require: {{ {claim}: YOURS }}");
+            entry.problem(at, "require", message);
+        }
+
         // An issuer may have several entries, if their audiences are disjoint and their keys and user names agree.
         let conflict = issuers.iter().filter(|(_, other)| other.name == issuer.name).find_map(|(at, other)| {
             if other.audiences.iter().any(|audience| issuer.audiences.contains(audience)) {

@@ -6,6 +6,7 @@ mod dry_run;
 mod issuers;
 mod model_lists;
 mod only;
+mod revoked;
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,6 +21,7 @@ use serde_saphyr::{DuplicateKeyPolicy, Location, NonFiniteFloatPolicy, Spanned};
 use self::issuers::{RawIssuer, issuers};
 use self::model_lists::models;
 use self::only::Only;
+pub(crate) use self::revoked::listed_keys;
 pub use super::model::callers::{
     AllowedModels, Callers, KEY, KeyEntry, KeyHash, LabelValues, MODEL, PerCallerRule, USER, check_key_name,
     parse_expiry,

@@ -11,6 +11,8 @@ use super::section::{Map, text_of};
 use super::{Entry, Read, Reader};
 use crate::config::model::deployment::Deployment;
 use crate::config::model::dollars::{Dollars, SharedBudget};
+use crate::config::model::problem::Problem;
+use crate::config::yaml::as_yaml;
 use crate::config::yaml::setting::{FieldsById, Setting};
 use crate::config::yaml::tree::Tree;
 use crate::layer::parts::{Price, Rate, price_field};
@@ -32,7 +34,7 @@ pub(in crate::config) struct Money {
     pub(in crate::config) prices_file: Option<Setting>,
     pub(in crate::config) price_fields: FieldsById,
     /// The fields that define budgets.
-    budget_fields: Vec<String>,
+    budget_fields: Vec<Setting>,
     /// The fields whose values cannot be used, each with the reason.
     pub(super) unusable: Vec<String>,
     /// Whether a budget depends on `litellm_settings.timezone`.
@@ -40,18 +42,17 @@ pub(in crate::config) struct Money {
 }
 
 impl Read {
-    /// Removes all budgets, with a warning, because there is no prices file. `name` is the configuration file's.
-    pub(in crate::config) fn disable_budgets(&mut self, name: &str) {
-        for deployment in &mut self.deployments {
-            deployment.dollars.budgets.clear();
-        }
+    /// Reports each budget as an error, because there is no prices file. Offline, the environment may still name one.
+    pub(in crate::config) fn require_prices_file(&mut self, is_offline: bool) {
+        let message = "needs a prices file. Set QUOTUM_PRICES_FILE or quotum.prices_file to a copy of LiteLLM's \
+                       model_prices_and_context_window.json";
 
-        if !self.money.budget_fields.is_empty() {
-            self.warnings.push(format!(
-                "{name}: budgets that are not enforced, because there is no prices_file: {}. Set QUOTUM_PRICES_FILE \
-                 to a copy of LiteLLM's model_prices_and_context_window.json.",
-                self.money.budget_fields.join(", ")
-            ));
+        for Setting { place, field, .. } in std::mem::take(&mut self.money.budget_fields) {
+            if is_offline {
+                self.warnings.push(format!("{place}: {field} {message}. A pod does not start without that."));
+            } else {
+                self.problems.push(Problem { place, field, message: message.into(), unreadable: false });
+            }
         }
     }
 }
@@ -110,6 +111,15 @@ impl<'a> Reader<'a> {
 
         let budget =
             self.budget(id, BUDGET_FIELDS.map(|name| (name, entry.param(name))), &entry.field(".litellm_params"));
+        if budget.is_some() && entry.model_info.get("id").is_none() {
+            let message = format!(
+                "has a dollar limit, but no model_info.id, so a change of its model or api_base would start the usage \
+                 from zero. Add this line under model_info, which keeps the usage so far: id: {}",
+                as_yaml(id)
+            );
+            self.problem(entry.params.at, entry.field(""), message);
+        }
+
         let names = base_model.into_iter().chain([model]).filter(|name| !name.contains('*'));
         Dollars {
             budgets: Vec::from_iter(budget),
@@ -173,8 +183,9 @@ impl<'a> Reader<'a> {
             return None;
         };
 
-        let amount = self.money_setting(amount, &amount_field)?;
-        let amount = amount.replace('_', "").trim().parse().ok().and_then(Usd::from_dollars);
+        let place = self.place(amount.referenced);
+        let text = self.money_setting(amount, &amount_field)?;
+        let amount = text.replace('_', "").trim().parse().ok().and_then(Usd::from_dollars);
         let problem = match (amount, duration) {
             (None, _) => "it is not an amount of dollars".to_owned(),
             (Some(Usd::ZERO), _) => "as in LiteLLM, 0 means no budget".to_owned(),
@@ -185,7 +196,7 @@ impl<'a> Reader<'a> {
                     window(&duration, self.time_zone()).map(|(length, kind)| Budget::new(amount, length, kind));
                 match budget {
                     Some(Ok(budget)) => {
-                        self.read.money.budget_fields.push(amount_field);
+                        self.read.money.budget_fields.push(Setting { text, place, field: amount_field });
                         return Some(SharedBudget { id: id.to_owned(), limits: vec![budget] });
                     }
                     Some(Err(error)) => error.to_string(),

@@ -107,7 +107,13 @@ impl Issuer {
         format!("  issuer {name}: audiences {audiences}; labels {}; keys from {keys}", labels.join(", "))
     }
 
-    /// Returns warnings about an issuer that admits everyone, and about each of its files that cannot be read now.
+    /// Returns the claim that `require` should have, if this issuer would otherwise admit everyone.
+    pub(in crate::config) fn missing_requirement(&self) -> Option<&'static str> {
+        let host = self.name.trim_start_matches("https://").trim_end_matches('/');
+        PUBLIC.iter().find(|(public, _)| *public == host && self.require.is_empty()).map(|(_, claim)| *claim)
+    }
+
+    /// Returns a warning about each of the issuer's files that cannot be read now.
     pub(crate) fn warnings(&self, callers_file: &Path) -> Vec<String> {
         let file = callers_file.display();
         let name = &self.name;
@@ -125,12 +131,7 @@ impl Issuer {
             ))
         };
 
-        let host = self.name.trim_start_matches("https://").trim_end_matches('/');
-        let open = PUBLIC.iter().find(|(public, _)| *public == host && self.require.is_empty()).map(|(_, claim)| {
-            format!("{file}: anyone can get a JWT from {name}, and is admitted. Add require: {{ {claim}: YOURS }}.")
-        });
-
-        files.into_iter().filter_map(warning).chain(open).collect()
+        files.into_iter().filter_map(warning).collect()
     }
 }
 

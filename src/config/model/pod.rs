@@ -19,6 +19,7 @@ use crate::layer::parts::Overruns;
 use crate::ledger::{FirstWindow, LostPods, OnSilence};
 use crate::pod::kubernetes::Pods;
 use crate::pod::preset::Choices;
+use crate::pod::storage::Unstored;
 
 /// The complete configuration of one pod.
 #[derive(Clone, Debug)]
@@ -31,6 +32,8 @@ pub struct Config {
     pub node: String,
     /// The directory where state is persisted for a restarted process.
     pub state_dir: Option<PathBuf>,
+    /// Why the pod may not enforce a budget, if it may not. Only [`Source::load`](crate::config::Source::load) sets this.
+    pub(crate) unstored: Option<Unstored>,
     /// How far this pod's clock may be ahead of the upstreams' clocks.
     pub clock_ahead: Option<Duration>,
     pub gossip: Gossip,
@@ -39,6 +42,8 @@ pub struct Config {
     pub admin: Listen,
     /// The file of the only credentials that authorize an operator.
     pub admin_credentials_file: Option<PathBuf>,
+    /// The file of the keys that can only read metrics.
+    pub metrics_credentials_file: Option<PathBuf>,
     /// Settings of the Envoy rate limit service, if it is enabled.
     pub rls: Option<super::envoy::Service>,
     /// The deployments; empty only if `embedded_stub` or `rls` is set, or if every LiteLLM entry has a limit of 0.
@@ -52,6 +57,14 @@ pub struct Config {
 }
 
 impl Config {
+    /// Returns whether a deployment or a caller has a dollar limit that rejects requests.
+    pub(crate) fn enforces_budgets(&self) -> bool {
+        let has_budget = |deployment: &Arc<Deployment>| {
+            !deployment.dollars.budgets.is_empty() && deployment.mode != crate::Mode::Observe
+        };
+        !self.is_dry_run && (self.deployments.iter().any(has_budget) || self.proxy.callers.enforces_budgets())
+    }
+
     /// Returns the values of the settings that a preset covers.
     pub(crate) fn choices(&self) -> Choices {
         let deployments = self.deployments.iter().filter(|deployment| deployment.access.alias_of.is_none());
@@ -205,9 +218,10 @@ pub struct Flags {
     pub running: Option<Running>,
 }
 
-/// The settings of a running pod on which the defaults of others depend.
+/// The settings of a running pod on which the defaults and the validity of others depend.
 #[derive(Clone, Copy, Debug)]
 pub struct Running {
     pub preset: Preset,
     pub lost_pods: LostPods,
+    pub unstored: Option<Unstored>,
 }

@@ -12,8 +12,12 @@ use super::secret_files::FileError;
 const MAX_PROBLEMS: usize = 5;
 
 /// A part of a problem's message, and the cause to show for it. The first match wins.
-const CAUSES: [(&str, &str); 20] = [
+const CAUSES: [(&str, &str); 24] = [
     ("unknown field", "unknown field"),
+    ("would count from zero after a restart", "a dollar limit needs a lasting state directory"),
+    ("has a dollar limit, but no ", "a dollar limit needs a fixed id"),
+    ("needs a prices file", "a budget needs a prices file"),
+    ("anyone can get a JWT", "a public issuer needs `require`"),
     ("No such file", "the file does not exist"),
     ("Permission denied", "permission denied"),
     ("cannot be read", "the file cannot be read"),

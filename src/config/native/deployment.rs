@@ -42,6 +42,7 @@ pub(super) fn deployments(
         let at = spanned.referenced;
         let path = format!("deployments[{i}]");
         let id_at = spanned.value.id.as_ref().map_or(at, |id| id.referenced);
+        let has_fixed_id = spanned.value.id.is_some() || spanned.value.budget_id.is_some();
         let limits_at = spanned.value.limits.as_ref().map_or(at, |limits| limits.referenced);
         let mode_at = spanned.value.mode.as_ref().map_or(at, |mode| mode.referenced);
         let weight = check.bounded_integer(spanned.value.weight.as_ref(), &format!("{path}.weight"), 0);
@@ -58,6 +59,10 @@ pub(super) fn deployments(
                     deployment.id
                 ),
             );
+        }
+
+        if !has_fixed_id && let Some(message) = dollars::lacks_id(&deployment) {
+            check.problem(at, &path, message);
         }
 
         let (limits_conflict, mode_conflict) = shared.differences(&deployment);

@@ -16,6 +16,7 @@ use crate::config::model::dollars::{Dollars, Pricing, SharedBudget, is_for_embed
 use crate::config::model::problem::Problem;
 use crate::config::model::provider;
 use crate::config::model::secret_files::{self, FileError};
+use crate::config::yaml::as_yaml;
 use crate::config::yaml::limits::{budgets, is_budget, number};
 use crate::config::yaml::setting::{Check, Setting, name};
 use crate::config::yaml::tree::Tree;
@@ -36,7 +37,7 @@ const PARTS: [(&str, Part); 7] = [
 /// No model costs fewer dollars than this for a million tokens, and none costs more for one token.
 const MIN_PLAUSIBLE: f64 = 0.001;
 
-/// Reads a deployment's dollar limits and prices. A budget without a `budget_id` gets its id later, from [`finish`].
+/// Reads a deployment's dollar limits and prices. A budget without a `budget_id` gets that of its deployment, in [`finish`].
 pub(super) fn of_deployment(check: &mut Check<'_>, written: &mut file::Deployment, field: &str) -> Dollars {
     let limits = budgets(check, written.limits.as_ref(), field);
     for (i, limit) in written.limits.iter().flat_map(|all| &all.value).enumerate() {
@@ -79,11 +80,11 @@ fn own_price(check: &mut Check<'_>, written: &Spanned<Tree>, model: &str, parent
     }
 
     if !price.is_free() && Some(price.rank()) < Rate::per_million(MIN_PLAUSIBLE) {
-        check.warnings.push(format!(
-            "{}: {field} is {price}, so no budget would fill. It looks like a price per token: multiply it by a \
-             million.",
-            check.place(written.referenced)
-        ));
+        let message = format!(
+            "is {price}, so no budget would fill. It looks like a price per token: multiply it by a million. For a \
+             free model, write 0"
+        );
+        check.problem(written.referenced, field, message);
     }
     price
 }
@@ -129,6 +130,16 @@ fn rates(check: &mut Check<'_>, price: &mut Price, written: &Spanned<Tree>, abov
             }
         }
     }
+}
+
+/// Returns an error message if a budget would be stored under its deployment's default id, which follows the upstream.
+pub(super) fn lacks_id(deployment: &Deployment) -> Option<String> {
+    deployment.dollars.budgets.first().filter(|budget| budget.id.is_empty())?;
+    Some(format!(
+        "has a dollar limit, but no `id` or `budget_id`, so a change of its model or upstream would start the usage \
+         from zero. Add this line, which keeps the usage so far: budget_id: {}",
+        as_yaml(&deployment.id)
+    ))
 }
 
 /// Gives a budget without a `budget_id` its deployment's id. Returns an error message if its dollar limits

@@ -121,6 +121,7 @@ pub(in crate::config) struct CallerTimeouts {
 pub(in crate::config) struct Admin {
     pub(in crate::config) listen: Text,
     pub(in crate::config) credentials_file: Text,
+    pub(in crate::config) metrics_credentials_file: Text,
 }
 
 #[derive(Debug, Default, Deserialize)]

@@ -24,6 +24,7 @@ use crate::cluster::{ClusterConfig, KeyRing, Seeds};
 use crate::ledger::LostPods;
 use crate::ledger::MAX_LEAD;
 use crate::pod::kubernetes::{self, ApiServerError};
+use crate::pod::operator::METRICS_CREDENTIALS_FILE;
 use crate::pod::settings::{self, EnvError};
 use crate::{Mode, Preset};
 
@@ -64,7 +65,7 @@ pub(in crate::config) fn check(
     let prices_file = check.pick(&None, "", "QUOTUM_PRICES_FILE", file.prices_file, "prices_file");
     let prices_file = prices_file.or(litellm.money.prices_file.take());
     if prices_file.is_none() {
-        litellm.disable_budgets(name);
+        litellm.require_prices_file(check.is_offline());
     }
 
     check.price_fields = litellm.money.price_fields;
@@ -133,6 +134,10 @@ pub(in crate::config) fn check(
         check.credentials(setting);
     }
     let admin_credentials_file = operators.map(|setting| setting.text.into());
+    // This file is not read here, because its Secret may come later.
+    let scrapers = file.admin.metrics_credentials_file;
+    let scrapers = check.pick(&None, "", METRICS_CREDENTIALS_FILE, scrapers, "admin.metrics_credentials_file");
+    let metrics_credentials_file = scrapers.map(|setting| setting.text.into());
 
     let mut remarks = litellm.warnings;
     for deployment in &deployments {
@@ -144,6 +149,7 @@ pub(in crate::config) fn check(
         }
     }
     remarks.extend(wildcards::warnings(&deployments).iter().map(|warning| format!("{name}: {warning}")));
+    wildcards::check_credentials(&mut check, &deployments);
     if let Some(rls) = &mut rls {
         rls.metrics = check.metrics(admin, &mut remarks);
     }
@@ -195,7 +201,7 @@ pub(in crate::config) fn check(
     }
 
     if state_dir.is_none() {
-        remarks.extend(state::warning(name, &proxy.callers, &deployments, rls.as_ref().map(|rls| &rls.rules)));
+        remarks.extend(state::warning(name, &proxy.callers, rls.as_ref().map(|rls| &rls.rules)));
     }
     check.unchecked.extend(litellm.unchecked);
     if !check.unchecked.is_empty() {
@@ -222,11 +228,13 @@ pub(in crate::config) fn check(
         is_dry_run,
         node,
         state_dir,
+        unstored: None,
         clock_ahead,
         gossip,
         proxy,
         admin,
         admin_credentials_file,
+        metrics_credentials_file,
         rls,
         deployments,
         embedded_stub,

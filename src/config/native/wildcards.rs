@@ -3,9 +3,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use serde_saphyr::Location;
+
 use crate::config::model::deployment::Deployment;
 use crate::config::origin;
 use crate::config::pattern::{self, Wildcard};
+use crate::config::yaml::setting::Check;
 
 /// The ends that providers add to the name of a model's snapshot.
 const DATES: [&str; 2] = ["-2025-01-01", "-20250101"];
@@ -18,6 +21,25 @@ pub(super) fn apply(deployment: &mut Deployment) {
     };
     if wildcard.is_some() {
         Arc::make_mut(&mut deployment.access).wildcard = wildcard;
+    }
+}
+
+/// Rejects a bare `*` that would be sent the keys that callers bring for another provider, unless it is a relay for them.
+pub(super) fn check_credentials(check: &mut Check<'_>, all: &[Deployment]) {
+    let passing = || all.iter().filter(|deployment| deployment.access.is_passthrough);
+    let catches_all = |deployment: &&Deployment| deployment.model == "*" && deployment.access.wildcard.is_some();
+
+    for deployment in passing().filter(catches_all).filter(|deployment| !deployment.access.takes_any_key) {
+        let Some(other) = passing().find(|other| origin(&other.upstream) != origin(&deployment.upstream)) else {
+            continue;
+        };
+        let message = format!(
+            "the wildcard `*` also matches unlisted models of the provider of `{}`, and would be sent the keys for \
+             that provider. Write a pattern for each provider, such as `gpt-*`. If its upstream is a relay that may \
+             see every key, write auth: {{ passthrough: any_key }}",
+            other.model
+        );
+        check.problem(Location::UNKNOWN, "deployments", message);
     }
 }
 
@@ -62,19 +84,6 @@ pub(super) fn warnings(all: &[Deployment]) -> BTreeSet<String> {
                  a deployment for `{first}-20*` with the same `limit_id` and limits. This affects: {}.",
                 DATES[0],
                 Vec::from_iter(escaping.iter().copied()).join(", ")
-            ));
-        }
-
-        let mut passing = all.iter().filter(|other| other.access.is_passthrough && !is_here(other));
-        if deployment.model == "*"
-            && deployment.access.is_passthrough
-            && let Some(other) = passing.next()
-        {
-            warnings.insert(format!(
-                "the wildcard `*` also matches unlisted models of the provider of `{}`. If both providers have the same \
-                 API, it gets their credential too, at least if that has no well-known prefix. \
-                 Write a pattern for each provider, such as `gpt-*`.",
-                other.model
             ));
         }
     }

@@ -253,8 +253,11 @@ fn long_windows_are_released_at_once_only_where_pods_take_over() {
     }
 
     // A reload does not change `lost_pods`.
-    let running =
-        crate::config::Running { preset: crate::Preset::WholeLimit, lost_pods: crate::ledger::LostPods::Keep };
+    let running = crate::config::Running {
+        preset: crate::Preset::WholeLimit,
+        lost_pods: crate::ledger::LostPods::Keep,
+        unstored: None,
+    };
     assert!(!is_at_once("", "window: 1h", &Flags { running: Some(running), ..Flags::default() }));
 }
 

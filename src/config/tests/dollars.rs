@@ -44,6 +44,7 @@ fn invalid_dollar_settings_are_reported() {
         (own("unlimited: true, price: { input: -1, output: 1 }"), "price.input: is not a price"),
         (own("unlimited: true, price: { input: 1, output: 1, cached: 1 }"), "price.cached: unknown field"),
         (own("unlimited: true, price: { input: 1, output: 1, long_context: { input: 2 } }"), "above: is missing"),
+        (own("unlimited: true, price: { input: 2.5e-6, output: 1e-5 }"), "looks like a price per token"),
         (own("unlimited: true, budget_id: x"), "budget_id: has no effect"),
         (own("limits: [{ unit: tokens, amount: 1.5, window: 60s }]"), "amount: is not a number"),
         (limit("amount: 1, window: 60s"), "limits[0].window: the budget of $1.00"),
@@ -76,14 +77,14 @@ model_list:
     model_info: { input_cost_per_token: 9.0e-6, output_cost_per_token: 2.0e-6 }
   - model_name: c
     litellm_params: { model: azure/mine, api_base: 'https://example.invalid', api_key: k, max_budget: 2, budget_duration: 2h }
-    model_info: { base_model: azure/sample-gpt }
+    model_info: { base_model: azure/sample-gpt, id: c }
 router_settings:
   provider_budget_config: { openai: { budget_limit: 100, time_period: 7d }, groq: { budget_limit: 1, time_period: 1d } }
 litellm_settings: { max_budget: 500, budget_duration: 30d, timezone: '+09:00' }
 ";
 
 #[test]
-fn litellm_budgets_are_enforced_once_there_is_a_prices_file() {
+fn litellm_budgets_need_a_prices_file_and_an_id() {
     let with = shown(LITELLM, Some(PRICES));
     for expected in [
         "$10.00 per day",
@@ -101,8 +102,9 @@ fn litellm_budgets_are_enforced_once_there_is_a_prices_file() {
     assert_eq!((with.matches("provider:openai").count(), with.matches("$500.00").count()), (1, 3), "{with}");
     assert!(!with.contains("not read") && !with.contains("not enforced"), "{with}");
     let unpriced = LITELLM.replace("openai/sample-gpt", "openai/new");
-    let without = shown(&unpriced, None);
-    assert!(without.contains("budgets that are not enforced") && !without.contains("$500.00"), "{without}");
+    let without = problems(LITELLM);
+    assert_eq!(without.matches("needs a prices file. Set QUOTUM_PRICES_FILE").count(), 4, "{without}");
+    assert!(problems(&LITELLM.replace(", id: c", "")).contains("keeps the usage so far: id: c-74a4734a555cbb6a"));
     let problems = problems(&format!("{unpriced}quotum: {{ prices_file: {PRICES} }}"));
     assert!(problems.contains("model_list[0].litellm_params.input_cost_per_token: is missing"), "{problems}");
 }

@@ -59,3 +59,9 @@ pub(in crate::config) fn message(error: &serde_saphyr::Error) -> String {
         message.into()
     }
 }
+
+/// Returns a text as a YAML value that users can paste. It has quotes unless it is a simple name.
+pub(in crate::config) fn as_yaml(text: &str) -> String {
+    let is_simple = text.chars().all(|char| char.is_ascii_alphanumeric() || "-_./".contains(char));
+    if is_simple { text.to_owned() } else { serde_json::Value::from(text).to_string() }
+}

@@ -399,12 +399,10 @@ impl<'a> CallerAdmission<'a> {
 
         drop(self.take_reservations());
         let mut amounts = self.count_as_queued(mean_output, waited, is_new).map_err(Rejection::Caller)?;
-        for BudgetPayer { account, owner, estimates, .. } in
-            self.payers.budgets.iter().filter(|payer| !payer.is_observed)
+        for payer @ BudgetPayer { account, owner, .. } in self.payers.budgets.iter().filter(|payer| !payer.is_observed)
         {
             let requested = cost();
-            // Only a caller's budget has `estimates`, which store its queued usage.
-            let Some(estimates) = estimates else { continue };
+            let Some(estimates) = payer.callers_estimates() else { continue };
             // A budget's account counts millionths of a dollar as tokens.
             let blocked = |inner| Box::new(Blocked::BehindQueued(owner.clone(), BudgetDenied { inner, requested }));
             let added = estimates.queued.add(&account.0, Claim::tokens(requested.micros()), waited, is_new);

@@ -34,14 +34,14 @@ pub enum Blocked {
     UnpricedEndpoint,
     /// A budget has too little left. The amount is what the request would reserve with `max_tokens: 1`.
     Denied(Owner, BudgetDenied, Usd, Box<Need>),
-    /// The request's bound does not fit a caller's budget and another of its requests has the turn, or its sender's
+    /// The request's bound does not fit a budget and another of its requests has the turn, or its sender's
     /// older requests can use what is left.
     BehindOwn(Owner, BudgetDenied, Box<Need>),
     /// The request would have to wait, and the caller's queued requests are expected to use the rest of its budget.
     BehindQueued(Owner, BudgetDenied),
     /// The request lets the upstream run this model, which has no price. The name is empty if the upstream chooses.
     UnpricedOther(String),
-    /// The caller's debt takes all of its sliding window or bucket for this long.
+    /// The owner's debt takes all of its sliding window or bucket for this long.
     InDebt(Owner, BudgetDenied, Duration),
 }
 
@@ -142,9 +142,10 @@ impl Blocked {
         let standing = denied.standing();
         let budget = standing.budget;
         match (self, denied.reason()) {
-            (Self::InDebt(.., time), _) => format!(
-                "this caller has a debt, because its earlier requests cost more than expected. Repaying it takes the \
+            (Self::InDebt(owner, _, time), _) => format!(
+                "this {} has a debt, because its earlier requests cost more than expected. Repaying it takes the \
                  budget of {budget} for another {}s.",
+                if matches!(owner, Owner::Caller(_)) { "caller" } else { "deployment" },
                 time.as_secs() + 1
             ),
             (Self::BehindQueued(..), _) => format!(

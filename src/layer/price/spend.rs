@@ -1,6 +1,6 @@
 //! All-or-nothing reservation of one attempt in its budgets, and its settlement (docs/decisions/0064).
 //!
-//! Invariant: of a caller's requests with `max_tokens`, at most one per pod has reserved less than its bound.
+//! Invariant: of a budget's requests whose longest output is known, at most one per pod has reserved less than its bound.
 
 use std::sync::Arc;
 
@@ -33,7 +33,7 @@ pub struct BudgetPayer {
     pub owner: Owner,
     /// Whether they are in `observe` mode, in which they are charged but reject nothing.
     pub is_observed: bool,
-    /// Tracks which requests of this pod's callers reserve an estimate. `None` for a deployment.
+    /// Tracks which of this pod's requests reserve an estimate. Without it, none does.
     pub estimates: Option<Arc<CallerEstimates>>,
 }
 
@@ -181,7 +181,12 @@ fn warn_if_nearly_spent(caller: &Caller, labels: &CallerLabels, ticket: &Ticket,
 impl BudgetPayer {
     /// Returns the queue of a caller's requests for these budgets, at any deployment.
     pub(in crate::layer) fn queue(&self) -> Option<PollQueue<'_>> {
-        Some(self.estimates.as_ref()?.poll_queues.of(self.account.0.id()))
+        Some(self.callers_estimates()?.poll_queues.of(self.account.0.id()))
+    }
+
+    /// Returns `estimates`, unless the budget is a deployment's, whose requests queue separately for each sender.
+    pub(in crate::layer) fn callers_estimates(&self) -> Option<&CallerEstimates> {
+        self.estimates.as_deref().filter(|_| matches!(self.owner, Owner::Caller(_)))
     }
 
     /// Returns a part of the smallest budget.
@@ -202,7 +207,7 @@ impl BudgetPayer {
         estimate.micros() > 0 && lacks(estimate)
     }
 
-    /// Reserves the upper bound. If a large one does not fit, the holder of the caller's turn reserves an estimate.
+    /// Reserves the upper bound. If a large one does not fit, the holder of the budget's turn reserves an estimate.
     async fn acquire(
         &self,
         quote: &Quote,
@@ -211,8 +216,9 @@ impl BudgetPayer {
     ) -> Result<(BudgetPermit, Overtaking), Blocked> {
         let caller = &self.account.0;
         let most = quote.upper_bound(quote.known_cap().unwrap_or(quote.cap));
-        let [least, wanted] = if quote.is_capped || quote.is_strict { [most; 2] } else { self.uncapped(quote, most) };
-        // A deployment's budget has no ticket and so no turn, which an estimate needs.
+        let has_bound = quote.known_cap().is_some() || quote.is_strict;
+        let least = if has_bound { most } else { self.least_without_bound(quote).min(most) };
+        // An estimate needs the turn, which only a ticket can take.
         let has_ticket = ticket.is_some();
         let estimate = || if has_ticket { self.estimate(quote, most) } else { None };
 
@@ -244,8 +250,8 @@ impl BudgetPayer {
             repay(caller, ticket).await.map_err(in_debt)?;
         }
 
-        let (denied, is_behind_older) = match overtake(wanted) {
-            Ok(overtaking) => match self.acquire_between(least, wanted).await {
+        let (denied, is_behind_older) = match overtake(most) {
+            Ok(overtaking) => match self.acquire_between(least, most).await {
                 Ok(permit) => {
                     if let Some(ticket) = &ticket {
                         repay(caller, ticket).await.map_err(in_debt)?;
@@ -257,7 +263,7 @@ impl BudgetPayer {
             Err(denied) => (denied, true),
         };
 
-        // The bound does not fit, so only an estimate can admit the request, and that needs the caller's turn.
+        // The bound does not fit, so only an estimate can admit the request, and that needs the budget's turn.
         let Some(estimate) = estimate() else {
             return Err(if is_behind_older { behind_own(denied) } else { blocked(denied) });
         };
@@ -272,23 +278,21 @@ impl BudgetPayer {
         Ok((permit, overtaking))
     }
 
-    /// Returns what a request whose bound is `most` reserves with its caller's turn, if it may take that.
+    /// Returns what a request whose bound is `most` reserves with the budget's turn, if it may take that.
     fn estimate(&self, quote: &Quote, most: Usd) -> Option<Usd> {
         let [least, estimate] = quote.estimates();
         let small = self.part(SMALL_REQUEST_DIVISOR);
-        let is_large = (quote.is_capped && quote.cap > FIRST_OUTPUT && most > small)
-            || (quote.of_files > 0 && quote.upper_bound(1) > small);
+        // A client that sets no `max_tokens` has not asked for the longest output, so it may use the end of a budget too.
+        let has_long_output =
+            quote.known_cap().is_some_and(|cap| cap > FIRST_OUTPUT) && (most > small || !quote.is_capped);
+        let is_large = has_long_output || (quote.of_files > 0 && quote.upper_bound(1) > small);
         (is_large && !quote.is_strict && least <= self.part(1))
             .then(|| estimate.min(self.part(REMAINDER_DIVISOR)).max(Usd::from_micros(1)))
     }
 
-    /// Returns the least and the usual reservation of a request without `max_tokens`. Its bound is the model's longest
-    /// output, which would exceed small budgets. So it reserves at most 5% of the budget, but at least `default_max_tokens`.
-    fn uncapped(&self, quote: &Quote, most: Usd) -> [Usd; 2] {
-        let bound = |cap| quote.upper_bound(cap);
-        let wanted = self.part(SMALL_REQUEST_DIVISOR).max(bound(quote.cap)).min(most);
-        let least = self.part(FIRST_OUTPUT_DIVISOR).min(bound(FIRST_OUTPUT)).max(bound(1)).min(wanted);
-        [least, wanted]
+    /// Returns the least reservation of a request without `max_tokens`, at a model whose longest output is unknown.
+    fn least_without_bound(&self, quote: &Quote) -> Usd {
+        self.part(FIRST_OUTPUT_DIVISOR).min(quote.upper_bound(FIRST_OUTPUT)).max(quote.upper_bound(1))
     }
 
     /// Reserves `wanted`. If that does not fit, it reserves nearly all that is left, so that no other request runs beside it.

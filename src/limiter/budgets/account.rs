@@ -31,10 +31,35 @@ impl Limiter {
     /// ```
     ///
     /// # Errors
-    /// Returns an error unless there are 1 to 4 budgets, all with different windows.
+    /// Returns an error unless there are 1 to 4 budgets, all with different windows. In a pod, they also need a
+    /// [state directory](crate::Builder::state_dir).
     pub fn budgets(&self, name: &str, budgets: impl IntoIterator<Item = Budget>) -> Result<Budgets, BudgetError> {
+        if let Some(why) = self.inner.budgets_refused.get() {
+            return Err(BudgetError::Unstored(why.clone()));
+        }
+
         let callers = self.callers(&budget_name(name), budgets.into_iter().map(Budget::quota));
         callers.map(Budgets).map_err(|error| in_dollars(name, &error))
+    }
+
+    /// Makes every later definition of a budget fail for this reason.
+    ///
+    /// # Errors
+    /// If a budget is already defined.
+    #[cfg(feature = "pod")]
+    pub(crate) fn refuse_budgets(&self, why: String) -> Result<(), BudgetError> {
+        let limits = self.long_windows().map(|long| long.limits).unwrap_or_default();
+        if limits.iter().any(|limit| limit.unit == "usd") {
+            return Err(BudgetError::Unstored(why));
+        }
+
+        self.inner.budgets_refused.get_or_init(|| why);
+        Ok(())
+    }
+
+    #[cfg(feature = "pod")]
+    pub(crate) fn state_dir(&self) -> Option<&std::path::Path> {
+        self.inner.state_dir.as_deref()
     }
 }
 

@@ -130,6 +130,9 @@ impl BudgetAmount {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum BudgetError {
+    /// The limiter runs in a pod that has no lasting state directory.
+    #[error("{0}")]
+    Unstored(String),
     /// The amount is zero.
     #[error("the budget is $0, which would reject every request. Use at least $0.000001")]
     ZeroAmount,

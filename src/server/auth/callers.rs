@@ -5,6 +5,7 @@
 mod access;
 mod directory;
 mod groups;
+mod limits;
 mod listing;
 mod recent;
 mod slots;
@@ -19,7 +20,8 @@ use jiff::Timestamp;
 use ring::digest::{SHA256, digest};
 
 use self::access::{AccessRules, MissingLabelLog};
-use self::recent::{Recent, RecentByKind};
+use self::limits::{Accounts, Applied, Limits};
+use self::recent::RecentByKind;
 use self::slots::SlotRules;
 use self::template::Template;
 use super::credentials::invalid_key;
@@ -30,7 +32,7 @@ use crate::config::model::issuers::Issuer;
 use crate::config::{self, Deployment};
 use crate::layer::admission::callers::Payers;
 use crate::layer::parts::refusal::Refusal;
-use crate::layer::parts::{BudgetPayer, CallerEstimates, CallerLabels, Outcome, Overruns, Owner, Payer};
+use crate::layer::parts::{BudgetPayer, CallerEstimates, Outcome, Overruns};
 use crate::pod::operator::presented;
 use crate::poison::IgnorePoison;
 use crate::server::routing::budgets;
@@ -61,7 +63,10 @@ pub(crate) struct Callers {
 
 #[derive(Default)]
 struct CallerTable {
+    /// The rules that have `limits`.
     templates: Vec<Template<Arc<Limits>>>,
+    /// Those of them that have dollar limits.
+    budget_templates: Vec<Template<Arc<Limits>>>,
     slot_rules: SlotRules,
     access: AccessRules,
     keys: BTreeMap<KeyHash, Key>,
@@ -70,31 +75,16 @@ struct CallerTable {
     identity_headers: HashSet<HeaderName>,
     limits_models: bool,
     groups: ModelGroups,
-    /// Whether a caller's `limits` for a group are enforced, and whether its slots are.
-    enforced_groups: [Vec<Template<bool>>; 2],
+    /// Whether a caller's limits for a group are enforced: those on tokens and requests, on dollars, and on slots.
+    enforced_groups: [Vec<Template<bool>>; 3],
     /// When the first of its rules expires.
     valid_until: Option<Timestamp>,
 }
 
-/// A per-caller limit: quotas that apply separately to each matching caller.
-struct Limits {
-    each: Arc<str>,
-    enforced: Accounts,
-    /// The limits in `observe` mode. They have the same name, so usage is kept when a limit changes its mode.
-    observed: Option<Box<Accounts>>,
-    recent: Arc<Recent>,
-    /// The index of its rule, in a file whose patterns or expiring rules make that hard to tell.
-    rule: Option<usize>,
-    expires: Option<Timestamp>,
-}
-
-/// The limits of one rule or key that have the same mode.
-struct Accounts {
-    /// The limits on tokens and requests, if there are any.
-    callers: Option<crate::Callers>,
-    /// The limits in dollars, if there are any.
-    budgets: Option<Budgets>,
-    estimates: Arc<CallerEstimates>,
+#[derive(Default)]
+struct Templates {
+    all: Vec<Template<Arc<Limits>>>,
+    with_budgets: Vec<Template<Arc<Limits>>>,
 }
 
 struct Key {
@@ -162,7 +152,7 @@ impl Callers {
 
     /// Builds the table of the rules that apply at `now` and activates it, with the file's issuers and `overruns`.
     fn apply(&self, read: &callers::Callers, now: Timestamp) -> Result<(), StartError> {
-        let templates = self.templates(read, now)?;
+        let Templates { all: templates, with_budgets: budget_templates } = self.templates(read, now)?;
         let enforced_groups = enforced_groups(read, now);
         let keys = self.keys(read)?;
         let identity_headers = read.keys.values().flat_map(|known| known.headers.values().cloned()).collect();
@@ -176,6 +166,7 @@ impl Callers {
         let issuers = read.issuers.clone();
         let known = CallerTable {
             templates,
+            budget_templates,
             slot_rules,
             access: AccessRules::new(read, now),
             keys,
@@ -201,10 +192,10 @@ impl Callers {
     }
 
     /// Defines the limits of the rules that have not expired.
-    fn templates(&self, read: &callers::Callers, now: Timestamp) -> Result<Vec<Template<Arc<Limits>>>, CallersError> {
+    fn templates(&self, read: &callers::Callers, now: Timestamp) -> Result<Templates, CallersError> {
         let shows_rules = read.rules.iter().any(|rule| rule.expires.is_some() || rule.patterns().next().is_some());
 
-        let mut templates = Vec::new();
+        let mut templates = Templates::default();
         for (index, rule) in read.rules.iter().enumerate() {
             if !rule.has_limits() || rule.has_expired(now) {
                 continue;
@@ -212,8 +203,11 @@ impl Callers {
 
             // Rules with the same labels share a name, so a caller that moves between them keeps its usage.
             let limits = self.limits(&rule.labels.join(" x "), &rule.quotas, &rule.budgets, &rule.observed)?;
-            let limits = Limits { rule: shows_rules.then_some(index), expires: rule.expires, ..limits };
-            Template::of(&mut templates, &rule.labels).add(rule, &Arc::new(limits));
+            let limits = Arc::new(Limits { rule: shows_rules.then_some(index), expires: rule.expires, ..limits });
+            Template::of(&mut templates.all, &rule.labels).add(rule, &limits);
+            if !rule.budgets.is_empty() {
+                Template::of(&mut templates.with_budgets, &rule.labels).add(rule, &limits);
+            }
         }
 
         Ok(templates)
@@ -394,12 +388,12 @@ impl Callers {
 }
 
 /// Returns the value of [`CallerTable::enforced_groups`].
-fn enforced_groups(read: &callers::Callers, now: Timestamp) -> [Vec<Template<bool>>; 2] {
+fn enforced_groups(read: &callers::Callers, now: Timestamp) -> [Vec<Template<bool>>; 3] {
     let of_groups = read.rules_at(now).filter(|rule| rule.labels.iter().any(|label| read.model_groups.define(label)));
 
-    let mut enforced = [Vec::new(), Vec::new()];
+    let mut enforced = [Vec::new(), Vec::new(), Vec::new()];
     for rule in of_groups {
-        for (templates, is_enforced) in enforced.iter_mut().zip(rule.enforces()) {
+        for (templates, is_enforced) in enforced.iter_mut().zip(rule.enforces().by_setting()) {
             if let Some(is_enforced) = is_enforced {
                 Template::of(templates, &rule.labels).add(rule, &is_enforced);
             }
@@ -464,6 +458,18 @@ impl CallerTable {
         self.identity_headers.iter().any(|header| headers.contains_key(header) && !may_use(header))
     }
 
+    /// Returns a caller's limits, given its rule or key. If that has no dollar limit, the next rule with one supplies them.
+    fn applied<'a>(&'a self, limits: &'a Limits, labels: &[String], values: &[&[u8]]) -> Applied<'a> {
+        if limits.has_budgets() {
+            return Applied { limits, budgets: limits };
+        }
+
+        // Rules for each key never apply to a gateway's.
+        let is_gateway = labels == [KEY] && self.keys.get(values[0]).is_some_and(|key| !key.known.headers.is_empty());
+        let template = self.budget_templates.iter().find(|template| template.labels == labels && !is_gateway);
+        Applied { limits, budgets: template.and_then(|template| template.get(values)).map_or(limits, Arc::as_ref) }
+    }
+
     /// Returns the callers to charge for a request: one for each per-caller limit whose labels the request has.
     fn payers(&self, Identity { hash, entry, .. }: &Identity, headers: &HeaderMap, model: ModelLabels<'_>) -> Payers {
         // A key's own limits replace the `each: key` limit.
@@ -472,53 +478,23 @@ impl CallerTable {
 
         let mut payers = Payers { slots: self.slot_rules.of(hash, entry, headers, model), ..Payers::default() };
         if let Some(own) = own {
-            own.add_payers(&[KEY.to_owned()], &[&hash[..]], entry, &mut payers);
+            let (labels, values) = ([KEY.to_owned()], [&hash[..]]);
+            self.applied(own, &labels, &values).add_payers(&labels, &values, entry, &mut payers);
         }
 
         for template in templates {
             let Some(values) = entry.values(hash, &template.labels, headers, model) else { continue };
             if let Some(limits) = template.get(&values) {
-                limits.add_payers(&template.labels, &values, entry, &mut payers);
+                self.applied(limits, &template.labels, &values).add_payers(
+                    &template.labels,
+                    &values,
+                    entry,
+                    &mut payers,
+                );
             }
         }
 
         payers
-    }
-}
-
-impl Limits {
-    /// Adds the accounts to charge for these label values.
-    fn add_payers(&self, labels: &[String], values: &[&[u8]], key: &KeyEntry, payers: &mut Payers) {
-        self.recent.record(values);
-
-        let shown =
-            CallerLabels { each: Arc::clone(&self.each), who: callers::display_name(labels, values, key).into() };
-
-        for (Accounts { callers, budgets, estimates }, is_observed) in self.by_mode() {
-            if let Some(all) = budgets {
-                let owner = Owner::Caller(shown.clone());
-                payers.budgets.push(BudgetPayer {
-                    account: all.caller(values),
-                    owner,
-                    is_observed,
-                    estimates: Some(Arc::clone(estimates)),
-                });
-            }
-
-            if let Some(all) = callers {
-                let payers = if is_observed { &mut payers.observed } else { &mut payers.enforced };
-                payers.push(Payer {
-                    caller: all.caller(values),
-                    estimates: Arc::clone(estimates),
-                    shown: shown.clone(),
-                });
-            }
-        }
-    }
-
-    /// Returns the enforced accounts and then the observed ones, each with whether they are observed.
-    fn by_mode(&self) -> impl Iterator<Item = (&Accounts, bool)> {
-        std::iter::once((&self.enforced, false)).chain(self.observed.as_deref().map(|accounts| (accounts, true)))
     }
 }
 

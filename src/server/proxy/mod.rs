@@ -86,6 +86,8 @@ pub(crate) struct Proxy {
     addresses: Addresses,
     pub(super) credentials: Arc<Credentials>,
     pub(super) callers: Arc<Callers>,
+    /// Which requests reserve only an estimate in the deployments' budgets. A reload keeps it.
+    budget_estimates: Arc<parts::CallerEstimates>,
     pub(super) body_reader: BodyReader,
     bounds: Bounds,
     cors_origins: Vec<HeaderValue>,
@@ -116,6 +118,7 @@ impl Proxy {
             addresses: Addresses::default(),
             credentials,
             callers: Arc::new(Callers::new(limiter.clone(), config, telemetry.clone())?),
+            budget_estimates: Arc::default(),
             body_reader: BodyReader::new(config),
             bounds: config.bounds,
             cors_origins: config.cors_origins.clone(),
@@ -154,7 +157,7 @@ impl Proxy {
             let token = deployment.access.token.as_ref().map(|source| tokens.get(source, &client, &self.telemetry));
             let handle = limiter.handle(&deployment.id)?;
             let upstream = Upstream::new(deployment.clone(), client, token);
-            let budgets = budgets::payers(limiter, deployment)?;
+            let budgets = budgets::payers(limiter, deployment, &self.budget_estimates)?;
             let backend = Backend::new(
                 deployment.clone(),
                 handle,

@@ -1,10 +1,12 @@
 //! The budgets of deployments, and the price of a request at a deployment.
 
+use std::sync::Arc;
+
 use super::backend::Backend;
 use crate::config::Deployment;
 use crate::layer::Call;
 use crate::layer::admission::selector::{Bill, Request};
-use crate::layer::parts::{Blocked, BudgetPayer, Owner, Prompts, Quote, Spend};
+use crate::layer::parts::{Blocked, BudgetPayer, CallerEstimates, Owner, Prompts, Quote, Spend};
 use crate::quota::budget_name;
 use crate::telemetry::DryRun;
 use crate::{Budget, Budgets, CallersError, Limiter, Mode, Slot};
@@ -20,11 +22,20 @@ pub(in crate::server) fn define(limiter: &Limiter, name: &str, limits: &[Budget]
 }
 
 /// Returns the accounts of a deployment's budgets.
-pub(in crate::server) fn payers(limiter: &Limiter, deployment: &Deployment) -> Result<Vec<BudgetPayer>, CallersError> {
+pub(in crate::server) fn payers(
+    limiter: &Limiter,
+    deployment: &Deployment,
+    estimates: &Arc<CallerEstimates>,
+) -> Result<Vec<BudgetPayer>, CallersError> {
     let is_observed = deployment.mode == Mode::Observe;
     let payers = deployment.dollars.budgets.iter().map(|budget| {
         let account = define(limiter, DEPLOYMENT_BUDGETS, &budget.limits)?.caller([&budget.id]);
-        Ok(BudgetPayer { account, owner: Owner::Deployment(budget.id.as_str().into()), is_observed, estimates: None })
+        Ok(BudgetPayer {
+            account,
+            owner: Owner::Deployment(budget.id.as_str().into()),
+            is_observed,
+            estimates: Some(Arc::clone(estimates)),
+        })
     });
     payers.collect()
 }

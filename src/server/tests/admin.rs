@@ -124,8 +124,7 @@ async fn discovery_fallback_is_shown_with_time_and_reason() {
     let listen = "127.0.0.1:0".parse().unwrap();
     let config = ClusterConfig { listen, ..ClusterConfig::new(Seeds::By(Arc::new(kube))) };
     let cluster = Arc::new(Cluster::join(&limiter, config, UdpNet).await.unwrap());
-    let credentials = Arc::new(Credentials::new(&[]));
-    let admin = Admin::new(limiter, Some(Arc::clone(&cluster)), credentials, Arc::new(Telemetry::new())).router();
+    let admin = Admin::new(limiter, Some(Arc::clone(&cluster)), &[], Arc::new(Telemetry::new())).router();
     let get =
         async |path: &str| TestResponse::of(admin.clone().oneshot(request("GET", path, &[], "")).await.unwrap()).await;
     while cluster.fallback().is_none() {

@@ -126,7 +126,9 @@ async fn one_request_at_a_time_may_reserve_an_estimate_in_a_callers_budget() {
     assert_eq!(bench.spent_by_alice().await, 19_000);
     assert!(bench.metrics().await.contains("quotum_caller_budget_warnings_total{each=\"user\"} 1"));
 
-    for (fields, of_user) in [(budget(0.02), 100.0), ("unlimited: true, reserve: bound".into(), 0.02)] {
+    for (fields, of_user) in
+        [(budget(0.02) + ", reserve: bound", 100.0), ("unlimited: true, reserve: bound".into(), 0.02)]
+    {
         let bench = serving(&[deployment("a", "m", &format!("{OUTPUT_ONLY}, {fields}"))]).await;
         bench.give_users(&budget(of_user));
         assert_eq!(bench.drain(large.clone(), &headers).await.0, 0, "{fields}");

@@ -279,3 +279,64 @@ async fn batches_cannot_bypass_a_budget() {
         assert_eq!(bench.send(request("POST", "/v1/batches", headers, "{}")).await.status(), status, "{limits}");
     }
 }
+
+impl Bench {
+    fn give_callers(&self, text: &str) {
+        let text = text.replace("ALICE", ALICE);
+        self.proxy.callers.replace(&config::read_callers(Path::new("callers.yaml"), text.as_bytes()).unwrap()).unwrap();
+    }
+}
+
+#[tokio::test]
+async fn rule_or_key_without_a_dollar_limit_keeps_the_next_rules_budget() {
+    let tokens = "limits: [{ unit: tokens, amount: 1000000, window: 60s }]";
+    let [two, three, five] = [0.002, 0.003, 0.005].map(budget);
+    let alice = "keys: [{ sha256: ALICE, user: alice }]";
+    let general = format!("{{ each: user, {two} }}");
+
+    for (file, expected) in [
+        (format!("callers: [{general}, {{ each: user, only: alice, {tokens} }}]\n{alice}"), 2),
+        (format!("callers: [{general}, {{ each: user, only: alice, mode: observe, {tokens} }}]\n{alice}"), 2),
+        (format!("callers: [{general}, {{ each: user, only: alice, {five} }}]\n{alice}"), 5),
+        (
+            format!(
+                "callers: [{general}, {{ each: user, only: alice, {tokens} }}, {{ each: user, only: a*, {three} }}]\n{alice}"
+            ),
+            3,
+        ),
+        (format!("callers: [{{ each: key, {two} }}]\nkeys: [{{ sha256: ALICE, {tokens} }}]"), 2),
+    ] {
+        let bench = serving(&[deployment("a", "m", &format!("{OUTPUT_ONLY}, {}", budget(0.009)))]).await;
+        bench.give_callers(&file);
+        assert_eq!(bench.drain(hello(), &[AS_ALICE, ALL_OUTPUT]).await.0, expected, "{file}");
+    }
+}
+
+#[tokio::test]
+async fn gateways_requests_without_a_name_share_the_budget_of_the_empty_name() {
+    let bench = serving(&[deployment("a", "m", &format!("{OUTPUT_ONLY}, unlimited: true"))]).await;
+    let rule = format!("callers: [{{ each: user, {} }}]", budget(0.002));
+    bench.give_callers(&format!("{rule}\nkeys: [{{ sha256: ALICE, gateway: {{ user: x-user }} }}]"));
+
+    assert_eq!(bench.drain(hello(), &[AS_ALICE, ALL_OUTPUT]).await.0, 2);
+    assert_eq!(bench.drain(hello(), &[AS_ALICE, ALL_OUTPUT, ("x-user", "")]).await.0, 0);
+    assert_eq!(bench.drain(hello(), &[AS_ALICE, ALL_OUTPUT, ("x-user", "bob")]).await.0, 2);
+}
+
+#[tokio::test]
+async fn deployments_budget_lets_one_large_request_reserve_an_estimate_unless_it_reserves_bounds() {
+    let mut large = streaming();
+    large["max_tokens"] = json!(1_000_000);
+    let short = [("x-stub-completion-tokens", "10")];
+
+    let bench = serving(&[deployment("a", "m", &format!("{OUTPUT_ONLY}, burst_wait: 0s, {}", budget(5.0)))]).await;
+    let open = bench.send(chat(large.clone(), &short)).await;
+    assert_eq!(open.status(), StatusCode::OK);
+    assert_eq!(bench.chat(large.clone(), &short).await.error()["code"], "rate_limit_exceeded");
+    assert_eq!(bench.chat(hello(), &short).await.status, StatusCode::OK);
+    TestResponse::of(open).await;
+    assert_eq!(bench.chat(large.clone(), &short).await.status, StatusCode::OK);
+
+    let strict = serving(&[deployment("a", "m", &format!("{OUTPUT_ONLY}, reserve: bound, {}", budget(5.0)))]).await;
+    assert_spent(&strict.chat(large, &short).await, "budget=a");
+}

@@ -162,9 +162,8 @@ impl Bench {
         let client = super::upstream::clients::factory(&config.proxy, &telemetry).unwrap();
         let client =
             |deployment: &crate::config::Deployment| extra.client.cloned().unwrap_or_else(|| client(deployment));
-        let proxy =
-            Proxy::new(&config.deployments, &limiter, credentials.clone(), &config.proxy, telemetry.clone(), client);
-        let admin = Admin::new(limiter.clone(), None, credentials, telemetry.clone());
+        let proxy = Proxy::new(&config.deployments, &limiter, credentials, &config.proxy, telemetry.clone(), client);
+        let admin = Admin::new(limiter.clone(), None, &secrets, telemetry.clone());
         let bounds = config.proxy.bounds;
         let proxy = proxy.unwrap();
         admin.sources.proxy.get_or_init(|| proxy.clone());

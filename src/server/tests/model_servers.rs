@@ -244,7 +244,7 @@ async fn reports_of_single_choices_are_added_up_and_totals_are_not() {
 
 #[tokio::test(start_paused = true)]
 async fn written_price_covers_scoring_and_tokenizing_is_free() {
-    let priced = "  - { model: p, upstream: 'http://spare/v1', price: { input: 1, output: 9 }, \
+    let priced = "  - { id: p, model: p, upstream: 'http://spare/v1', price: { input: 1, output: 9 }, \
                   limits: [{ unit: usd, amount: 1, window: 1d }] }";
     for (path, status, micros) in
         [("rerank", 200, 7), ("score", 200, 7), ("embeddings", 200, 7), ("tokenize", 200, 0), ("audio/speech", 400, 0)]

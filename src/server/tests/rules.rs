@@ -194,8 +194,9 @@ fn a_dated_name_keeps_the_group_that_lists_it() {
 }
 
 #[test]
-fn a_dropped_budget_is_reported_with_a_line_that_restores_it() {
+fn a_dropped_limit_is_reported_with_a_line_that_restores_it() {
     const RATE: &str = "{ unit: tokens, amount: 9, window: 60s }";
+    const YEARLY: &str = "{ unit: usd, amount: 900, kind: year }";
     for budget in [
         "{ unit: usd, amount: 0.5, kind: month }",
         "{ unit: usd, amount: 20, kind: day, time_zone: \"+02:00\" }",
@@ -218,11 +219,13 @@ fn a_dropped_budget_is_reported_with_a_line_that_restores_it() {
                 let file = file(&[&raise, &format!("each: user{usual}, limits: [{RATE}, {budget}]")], "").unwrap();
                 file.warnings(Path::new("c")).concat().contains(&format!("add {budget} to callers[0].limits"))
             };
-            assert_eq!([warns(RATE), warns(budget)], [is_replaced, false], "{raise} beside {usual}: {budget}");
+            let is_dropped_by_rate = is_replaced && !budget.contains("usd");
+            let expected = [is_dropped_by_rate, is_replaced, false];
+            assert_eq!([RATE, YEARLY, budget].map(warns), expected, "{raise} beside {usual}: {budget}");
         }
     }
-    let key = format!("- {{ sha256: {}, limits: [{RATE}] }}", "a".repeat(64));
-    assert!(file(&["each: key =9"], &key).unwrap().warnings(Path::new("c")).concat().contains("keys lose a budget"));
+    let key = format!("- {{ sha256: {}, limits: [{YEARLY}] }}", "a".repeat(64));
+    assert!(file(&["each: key =9"], &key).unwrap().warnings(Path::new("c")).concat().contains("keys lose a limit"));
 }
 
 #[tokio::test]

@@ -18,6 +18,8 @@ pub struct Fleet {
     pub gossip: Vec<String>,
     /// Extra YAML for every pod's config file. `{state}` is replaced by the pod's state directory.
     pub settings: String,
+    /// Whether each pod gets a state directory through its environment.
+    pub has_state: bool,
     pub folder: Folder,
 }
 
@@ -41,7 +43,12 @@ impl Fleet {
         let folder = Folder::new();
         folder.write("key", &"5a".repeat(32));
         let stub = Pod::start_stub(&folder);
-        Self { pods: Vec::new(), stub, gossip: Vec::new(), settings: settings.into(), folder }
+        Self { pods: Vec::new(), stub, gossip: Vec::new(), settings: settings.into(), has_state: false, folder }
+    }
+
+    /// As [`Fleet::without_pods`], for pods with budgets.
+    pub fn for_budgets() -> Self {
+        Self { has_state: true, ..Self::without_pods("") }
     }
 
     /// Replaces the pods with `count` new ones, whose config files exist, and waits until all have their shares.
@@ -95,7 +102,8 @@ impl Fleet {
             ["--seeds", &seeds],
             ["--node", &name],
         ];
-        Pod::try_spawn(&self.folder, &name, quotum(&["serve"]).args(arguments.as_flattened()))
+        let state = self.has_state.then(|| ("QUOTUM_STATE_DIR", format!("state-{number}")));
+        Pod::try_spawn(&self.folder, &name, quotum(&["serve"]).args(arguments.as_flattened()).envs(state))
     }
 
     pub fn log(&self, number: usize) -> String {

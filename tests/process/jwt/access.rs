@@ -48,7 +48,7 @@ fn every_route_with_every_kind_of_credential() {
             key("other", json!({"models": ["other"]})), key("poor", json!({"user": "poor", "models": ["m"]})),
         ],
     });
-    let pod = start_with(&callers, json!({"credentials_file": folder.write("credentials", "operator")}));
+    let pod = start_with(&callers, json!({"credentials_file": folder.write("credentials", "client")}));
     let with_model = [
         "chat/completions",
         "completions",
@@ -64,7 +64,7 @@ fn every_route_with_every_kind_of_credential() {
     let jwt = |user| issuer.jwt(json!({"sub": user}));
     // The statuses of routes that name a model, of those that do not, and of stored resources.
     for (credential, expected) in [
-        ("operator", [200; 3]),
+        ("client", [200; 3]),
         ("plain", [200; 3]),
         ("gateway\r\nx-user: good", [200; 3]),
         (&jwt("good"), [200; 3]),
@@ -87,7 +87,7 @@ fn every_route_with_every_kind_of_credential() {
             assert_eq!(ask(&pod, route, credential, json!({})), expected[kind], "{route} with {credential}");
         }
         let relayed = format!("host: quotum.example.invalid\r\n{}", bearer(credential));
-        assert_eq!(is_operator(&pod, &relayed), credential == "operator", "{credential}");
+        assert!(!is_operator(&pod, &relayed), "{credential}");
     }
 }
 
@@ -176,12 +176,12 @@ fn cognitos_access_tokens_are_checked_by_their_client() {
 fn open_doors_are_reported_and_known_callers_failures_are_recorded() {
     let (folder, one) = (Folder::new(), json!([{"unit": "requests", "amount": 1, "kind": "year"}]));
     let callers = json!({
-        "issuers": [with(pyjwt_issuer(), json!({"issuer": "https://gitlab.com"}))],
+        "issuers": [pyjwt_issuer()],
         "callers": [{"each": "team", "max_parallel_requests": 9}, {"each": "team", "only": "a", "mode": "observe", "limits": one}],
         "keys": [key("free", json!({})), key("old", json!({"expires": "2020-01-01"})), key("a", json!({"team": "a", "models": "m"}))],
     });
     let pod = start_with(&callers, json!({"usage_log": folder.path("records")}));
-    assert!(pod.log().contains("anyone can get a JWT") && pod.log().contains("no limit reaches JWTs of"));
+    assert!(pod.log().contains("no limit reaches JWTs of"));
     for (credential, model) in
         [("unknown", "m"), ("free", "x"), ("old", "m"), ("a", "x"), ("a", "m"), ("a", "m"), ("free", "x")]
     {

@@ -88,31 +88,32 @@ fn a_crashed_pods_reservations_are_shown_apart() {
 }
 
 #[test]
-fn check_config_warns_about_a_price_per_token() {
-    for (input, warns) in [("0.0000025", true), ("0.01", false), ("0", false)] {
+fn check_config_rejects_a_price_per_token() {
+    for (input, is_rejected) in [("0.0000025", true), ("0.01", false), ("0", false)] {
         let fields =
             format!("model: m, upstream: 'http://h/v1', unlimited: true, price: {{ input: {input}, output: 0 }}");
         let folder = Folder::new();
-        let shown =
-            stdout_of(&["check-config", &folder.write("quotum.yaml", &format!("deployments: [{{ {fields} }}]"))]);
-        assert_eq!(shown.contains("price per token"), warns, "{shown}");
+        let path = folder.write("quotum.yaml", &format!("deployments: [{{ {fields} }}]"));
+        let (code, _, errors) = output(&mut quotum(&["check-config", &path]));
+        assert_eq!([code == 64, errors.contains("price per token")], [is_rejected; 2], "{errors}");
     }
 }
 
 #[test]
-fn a_request_without_max_tokens_reserves_by_the_budget_and_the_models_largest_output() {
+fn a_request_without_max_tokens_reserves_the_models_largest_output_or_else_an_estimate() {
     // The largest output costs $1, and `default_max_tokens` $0.10.
     let prices = r#"{"m": {"input_cost_per_token": 0, "output_cost_per_token": 1e-5, "max_output_tokens": 100000}}"#;
     for (budget, reserve, expected) in [
         (100.0, "auto", 1.0..=1.0),
-        (10.0, "auto", 0.5..=0.5),
-        (1.0, "auto", 0.1..=0.1),
-        (0.05, "auto", 0.04..=0.05),
+        (1.0, "auto", 1.0..=1.0),
+        (0.5, "auto", 0.005..=0.005),
+        (0.02, "auto", 0.002..=0.002),
         (10.0, "bound", 1.0..=1.0),
     ] {
-        let mut fleet = Fleet::without_pods("");
+        let mut fleet = Fleet::for_budgets();
         let limits = format!("limits: [{{ unit: usd, amount: {budget}, kind: year }}]");
-        let deployment = format!("model: m, upstream: 'STUB', default_max_tokens: 10000, reserve: {reserve}, {limits}");
+        let deployment =
+            format!("id: m, model: m, upstream: 'STUB', default_max_tokens: 10000, reserve: {reserve}, {limits}");
         let (config, prices) = (config(&fleet, "", &[&deployment], ""), fleet.folder.write("prices.json", prices));
         fleet.folder.write("pod-0.yaml", &format!("prices_file: '{prices}'\n{config}"));
         fleet.start_pods(1);
@@ -151,7 +152,8 @@ fn a_native_stream_is_recorded_at_the_written_prices() {
 fn a_background_response_that_is_still_running_is_recorded_at_shutdown() {
     let queued = |_: String| async { r#"{"id": "r", "background": true, "status": "queued", "output": []}"# };
     let upstream = Upstream::start(axum::Router::new().fallback(queued));
-    let deployment = format!("model: m, upstream: '{}', price: {{ input: 0, output: 10 }}, {YEARLY}", upstream.url);
+    let deployment =
+        format!("id: m, model: m, upstream: '{}', price: {{ input: 0, output: 10 }}, {YEARLY}", upstream.url);
     let mut fleet = start(1, "", &[&deployment], "");
     let body = r#"{"model": "m", "input": "a", "background": true}"#;
     http_request(fleet.pods[0].addr("proxy"), "POST", "/v1/responses", AS_ALICE, body);
@@ -182,7 +184,7 @@ fn the_creating_pod_settles_a_background_response_wherever_it_is_polled() {
         response.to_string()
     };
     let upstream = Upstream::start(axum::Router::new().fallback(respond));
-    let fields = "model: m, auth: passthrough, price: { input: 0, output: 10 }";
+    let fields = "id: m, model: m, auth: passthrough, price: { input: 0, output: 10 }";
     let fleet = start(3, "", &[&format!("{fields}, upstream: '{}', {YEARLY}", upstream.url)], "");
     let keys = "x-quotum-key: alice-MARKER\r\nauthorization: of-provider\r\n";
     let cases =
@@ -200,7 +202,7 @@ fn the_creating_pod_settles_a_background_response_wherever_it_is_polled() {
 
 #[test]
 fn base_model_sets_the_price_and_only_a_model_that_may_reason_pays_for_time() {
-    let mut fleet = Fleet::without_pods("");
+    let mut fleet = Fleet::for_budgets();
     let shared = format!("upstream: 'STUB', budget_id: all, timeouts: {{ idle: 1s }}, {YEARLY}");
     let stalls = "price: { input: 0, output: 1 }, headers: { x-stub-fault: stall }";
     let all = [("huge", "base_model: small"), ("gpt-4o", stalls), ("unknown", stalls)];

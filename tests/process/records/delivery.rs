@@ -71,6 +71,7 @@ fn file_is_reopened_on_sighup_survives_errors_and_is_flushed_at_shutdown() {
 
     // A full disk can leave part of a line.
     fleet.folder.write("records.jsonl", "{\"version\":1,\"id");
+    fleet.has_state = false;
     fleet.start_pods(1);
     chat(&fleet.pods[0], "m", false, AS_ALICE);
     until("the record is written", || fleet.folder.read("records.jsonl").ends_with("}\n"));

@@ -34,7 +34,7 @@ const AMPLE: &str = "reserve: bound, limits: [{ unit: tokens, amount: 900000, wi
 
 /// Starts pods that share the file `records.jsonl`. `STUB` in `deployments` is replaced by the stub's URL.
 fn start(pods: usize, proxy: &str, deployments: &[&str], rules: &str) -> Fleet {
-    let mut fleet = Fleet::without_pods("");
+    let mut fleet = Fleet::for_budgets();
     let config =
         config(&fleet, &format!("usage_log: '{}', {proxy}", fleet.folder.path("records.jsonl")), deployments, rules);
     (0..pods).for_each(|number| drop(fleet.folder.write(&format!("pod-{number}.yaml"), &config)));

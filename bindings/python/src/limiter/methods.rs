@@ -193,6 +193,10 @@ impl Limiter {
         let template = Template { each, quotas, max_parallel_requests, at_most };
 
         let state = &mut *lock(&slf.get().state);
+        if let Some(joined) = &state.joined {
+            joined.membership.settings.check_storage(std::slice::from_ref(&template)).map_err(PyValueError::new_err)?;
+        }
+
         let member = state.joined.as_ref().and_then(|joined| joined.member.get());
         let running = member.and_then(|member| member.owned()).map(|(limiter, _)| limiter);
         let running = running.or_else(|| state.local.as_ref()?.get().cloned());
@@ -284,6 +288,7 @@ impl Limiter {
             ));
         }
         let settings = Settings::read(&passed).map_err(PyValueError::new_err)?;
+        settings.check_storage(&lock(&self.state).limits.templates).map_err(PyValueError::new_err)?;
 
         let Some(joined) = self.start(py, settings)? else {
             return Ok(());

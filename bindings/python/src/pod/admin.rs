@@ -64,6 +64,10 @@ impl AdminPod for Owner {
         self.shared.settings.admin_credentials_file.as_deref()
     }
 
+    fn metrics_credentials_file(&self) -> Option<&std::path::Path> {
+        self.shared.settings.metrics_credentials_file.as_deref()
+    }
+
     fn choices(&self) -> Choices {
         let mut choices = self.shared.settings.choices();
         choices.reserves = self.book.written_reserves();

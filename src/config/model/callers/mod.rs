@@ -72,6 +72,12 @@ impl Callers {
         self.rules.iter().filter(move |rule| !rule.has_expired(now))
     }
 
+    /// Returns whether a rule or a key has a dollar limit that is not in `observe` mode.
+    pub(crate) fn enforces_budgets(&self) -> bool {
+        let of_rules = self.rules_at(Timestamp::now()).map(PerCallerRule::enforces);
+        of_rules.chain(self.keys.values().map(|key| key.enforces())).any(|enforced| enforced.budgets == Some(true))
+    }
+
     /// Returns a test for whether a caller's dollar limit can apply to a deployment. A rule for some models covers their
     /// deployments and fallbacks.
     pub(crate) fn budgets_apply<'a, I>(&self, deployments: I) -> impl Fn(&Deployment) -> bool + use<I>
@@ -242,7 +248,10 @@ impl Callers {
 
         let mut warnings = Vec::new();
         for (i, rule) in self.rules.iter().enumerate().filter(|(_, rule)| rule.labels == [KEY]) {
-            let has_own = |values: &LabelValues| rule.has_limits() && key(values).is_some_and(|key| key.has_limits());
+            let replaces = |key: &Arc<KeyEntry>| {
+                (key.has_limits() && !rule.quotas.is_empty()) || (!key.budgets.is_empty() && !rule.budgets.is_empty())
+            };
+            let has_own = |values: &LabelValues| key(values).is_some_and(replaces);
             warnings.extend(rule.list(has_own).map(|keys| {
                 format!("{file}: callers[{i}].only: {keys} has its own limits, which replace those of this rule.")
             }));
@@ -439,7 +448,7 @@ pub struct PerCallerRule {
     /// The time from which the rule is ignored.
     pub expires: Option<Timestamp>,
     pub quotas: Vec<Quota>,
-    /// The limits in dollars.
+    /// The limits in dollars. Without any, the rule's callers keep those that they would have without it.
     pub budgets: Vec<Budget>,
     pub max_parallel_requests: Option<u32>,
     /// How long a request may queue for one of those slots.
@@ -458,21 +467,41 @@ pub struct Observed {
     pub slots: bool,
 }
 
-/// Returns whether any of the `limits` is enforced, and whether `max_parallel_requests` is. Each is `None` if absent.
-fn enforces(limits: usize, slots: Option<u32>, observed: Option<&Observed>) -> [Option<bool>; 2] {
-    let observed_limits = observed.map_or(0, |observed| observed.quotas.len() + observed.budgets.len());
-    let are_slots_observed = observed.is_some_and(|observed| observed.slots);
-    [(limits > 0).then_some(observed_limits < limits), slots.map(|_| !are_slots_observed)]
+/// For each setting of a rule or a key, whether it has a limit that is not in `observe` mode. It is `None` if the rule or
+/// key leaves the setting to another rule.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Enforced {
+    /// The limits on tokens and requests. Any `limits` sets them, even if it has only dollars.
+    pub(crate) quotas: Option<bool>,
+    pub(crate) budgets: Option<bool>,
+    pub(crate) slots: Option<bool>,
+}
+
+impl Enforced {
+    fn of(quotas: &[Quota], budgets: &[Budget], slots: Option<u32>, observed: Option<&Observed>) -> Self {
+        let none = Observed::default();
+        let observed = observed.unwrap_or(&none);
+        let has_limits = !quotas.is_empty() || !budgets.is_empty();
+        Self {
+            quotas: has_limits.then_some(observed.quotas.len() < quotas.len()),
+            budgets: (!budgets.is_empty()).then_some(observed.budgets.len() < budgets.len()),
+            slots: slots.map(|_| !observed.slots),
+        }
+    }
+
+    pub(crate) fn by_setting(self) -> [Option<bool>; 3] {
+        [self.quotas, self.budgets, self.slots]
+    }
 }
 
 impl PerCallerRule {
-    pub(crate) fn enforces(&self) -> [Option<bool>; 2] {
-        enforces(self.quotas.len() + self.budgets.len(), self.max_parallel_requests, self.observed.as_deref())
+    pub(crate) fn enforces(&self) -> Enforced {
+        Enforced::of(&self.quotas, &self.budgets, self.max_parallel_requests, self.observed.as_deref())
     }
 
     /// Returns whether the rule has a limit that is not in `observe` mode.
     pub(crate) fn rejects(&self) -> bool {
-        self.enforces().contains(&Some(true))
+        self.enforces().by_setting().contains(&Some(true))
     }
 
     /// Returns whether the rule has `limits`.
@@ -505,7 +534,7 @@ pub struct KeyEntry {
     pub labels: Labels,
     /// This key's own limits, which replace those of the `each: key` rule.
     pub quotas: Vec<Quota>,
-    /// Its own limits in dollars.
+    /// Its own limits in dollars. Without any, it keeps those of the rule.
     pub budgets: Vec<Budget>,
     /// Replaces the `max_parallel_requests` of the `each: key` rule.
     pub max_parallel_requests: Option<u32>,
@@ -517,8 +546,8 @@ pub struct KeyEntry {
 }
 
 impl KeyEntry {
-    fn enforces(&self) -> [Option<bool>; 2] {
-        enforces(self.quotas.len() + self.budgets.len(), self.max_parallel_requests, self.observed.as_deref())
+    fn enforces(&self) -> Enforced {
+        Enforced::of(&self.quotas, &self.budgets, self.max_parallel_requests, self.observed.as_deref())
     }
 
     /// Returns the key's name and user, as far as it has them.
@@ -550,6 +579,12 @@ impl KeyEntry {
         named.map(HeaderValue::as_bytes).or_else(|| self.labels.get(name).map(String::as_bytes))
     }
 
+    /// Returns the value under which a request counts for a label. A gateway's request that lacks the label's header counts
+    /// as the caller with the empty name.
+    pub(crate) fn counted_as<'a>(&'a self, name: &str, headers: &'a HeaderMap) -> Option<&'a [u8]> {
+        self.label(name, headers).or_else(|| self.headers.contains_key(name).then_some(b""))
+    }
+
     /// Returns a request's values for these labels, or `None` if it lacks one of them.
     pub(crate) fn values<'a>(
         &'a self,
@@ -563,7 +598,7 @@ impl KeyEntry {
             MODEL_GROUP if group.is_some() => group.map(str::as_bytes),
             // A gateway's requests are charged to the users that it names, not to its own key.
             KEY => self.headers.is_empty().then_some(&hash[..]),
-            name => self.label(name, headers),
+            name => self.counted_as(name, headers),
         };
         labels.iter().map(value).collect()
     }

@@ -7,7 +7,7 @@ use jiff::Timestamp;
 
 use super::label_values::{is_pattern, value_matches};
 use super::pattern_index::PatternIndex;
-use super::{Callers, KEY, LabelValues, PerCallerRule, name_some};
+use super::{Callers, Enforced, KEY, LabelValues, PerCallerRule, name_some};
 use crate::config::model::describe::describe_slots;
 use crate::ledger::{WindowKind, WindowLength, Zone};
 use crate::{Budget, Quota};
@@ -163,18 +163,19 @@ impl Callers {
         })
     }
 
-    /// Returns a warning for each rule that removes a budget or another long limit from its callers, and one for such keys.
+    /// Returns a warning for each rule that removes a long limit from its callers, and one for such keys.
     pub(super) fn dropped_limit_warnings(&self, path: &Path) -> Vec<String> {
         let file = path.display();
         let rules = RulesWith::new(&self.rules, PerCallerRule::has_limits);
+        let with_budgets = RulesWith::new(&self.rules, |rule| !rule.budgets.is_empty());
 
         let mut warnings = Vec::new();
         for (i, rule) in self.rules.iter().enumerate().filter(|(_, rule)| rule.has_limits()) {
-            let mut replaced = rules.behind(i).into_iter().flatten();
+            let mut replaced = rules.behind(i).into_iter().chain(with_budgets.behind(i)).flatten();
             warnings.extend(replaced.find_map(|at| {
                 let lines = self.dropped(&self.rules[at], &rule.quotas, &rule.budgets)?;
                 Some(format!(
-                    "{file}: callers[{i}].limits replaces all limits of callers[{at}], so its callers lose a budget. To keep \
+                    "{file}: callers[{i}].limits replaces that of callers[{at}], so its callers lose a limit. To keep \
                      it, add {lines} to callers[{i}].limits."
                 ))
             }));
@@ -191,7 +192,7 @@ impl Callers {
         warnings.extend(by_lines.into_iter().filter_map(|(lines, keys)| {
             let keys = name_some(keys.into_iter(), |(hash, key)| key.describe(hash))?;
             Some(format!(
-                "{file}: these keys lose a budget, because their own limits replace all those of callers[{at}]: {keys}. To \
+                "{file}: these keys lose a limit, because their own limits replace those of callers[{at}]: {keys}. To \
                  keep it, add {lines} to their limits."
             ))
         }));
@@ -203,7 +204,8 @@ impl Callers {
         let observed = rule.observed.as_deref().cloned().unwrap_or_default();
         let mut lines = Vec::new();
 
-        for budget in &rule.budgets {
+        // A rule or a key without a dollar limit keeps all of them.
+        for budget in rule.budgets.iter().filter(|_| !budgets.is_empty()) {
             let has_counterpart = budgets.iter().any(|own| own.window() == budget.window());
             if !observed.budgets.contains(budget) && !has_counterpart {
                 // Budgets count millionths of a dollar.
@@ -244,14 +246,18 @@ impl Callers {
     /// Returns a warning for each enforced rule that a dry run switches off for some callers, by replacing it.
     pub(super) fn dry_run_warnings(&self, path: &Path) -> Vec<String> {
         let mut lifted = BTreeMap::new();
-        // The settings are `limits` and `max_parallel_requests`.
-        for setting in 0..2 {
-            let rules = RulesWith::new(&self.rules, |rule| rule.enforces()[setting].is_some());
-            let is_enforced = |i: usize| self.rules[i].enforces()[setting];
-            let observed = (0..self.rules.len()).filter(|i| is_enforced(*i) == Some(false));
-            let by_rules = observed.flat_map(|i| rules.behind(i)).flatten().map(|at| (at, "a rule with `only`"));
+        for setting in 0..3 {
+            let is_enforced = |i: usize| self.rules[i].enforces().by_setting()[setting];
+            // A list of only enforced dollar limits also lifts the other limits, but that is no dry run.
+            let observes =
+                |enforced: Enforced, observed: bool| observed && enforced.by_setting()[setting] == Some(false);
 
-            let has_key = self.keys.values().any(|key| key.enforces()[setting] == Some(false));
+            let rules = RulesWith::new(&self.rules, |rule| rule.enforces().by_setting()[setting].is_some());
+            let observed =
+                self.rules.iter().enumerate().filter(|(_, rule)| observes(rule.enforces(), rule.observed.is_some()));
+            let by_rules = observed.flat_map(|(i, _)| rules.behind(i)).flatten().map(|at| (at, "a rule with `only`"));
+
+            let has_key = self.keys.values().any(|key| observes(key.enforces(), key.observed.is_some()));
             let replaced_by_key = if has_key { rules.general(&[KEY.to_owned()]) } else { None };
             let by_keys = replaced_by_key.map(|at| (at, "a key's own limit"));
             lifted.extend(by_keys.into_iter().chain(by_rules).filter(|(at, _)| is_enforced(*at) == Some(true)));

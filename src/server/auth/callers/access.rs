@@ -95,7 +95,8 @@ impl AccessRules {
                     KEY if caller.is_gateway() => return None,
                     KEY => Some(&caller.hash[..]),
                     MODEL_GROUP if self.has_groups => Some(group?.as_bytes()),
-                    label => caller.label(label, headers),
+                    label if self.rejects_missing => caller.label(label, headers),
+                    label => caller.entry.counted_as(label, headers),
                 };
 
                 // A pattern that needs a specific value does not apply to a request with another value, or with none.

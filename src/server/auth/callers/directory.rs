@@ -8,11 +8,11 @@ use std::collections::BTreeSet;
 use axum::http::HeaderMap;
 
 use super::listing::Listing;
-use super::{Authenticated, CallerTable, Callers, Key, Limits};
+use super::{Applied, Authenticated, CallerTable, Callers, Key};
 use crate::config::model::callers::{
     KEY, KeyHash, LabelValues, MODEL, ModelLabels, describe, jwt_can_have, shown_value,
 };
-use crate::server::budgets::account::{Account, Counter, fullness};
+use crate::server::budgets::account::{Account, fullness};
 use crate::server::budgets::request::{MAX_CHOICES, Problem, choices, choices_and_more};
 use crate::telemetry::AccountUsage;
 
@@ -201,16 +201,15 @@ impl CallerTable {
     }
 
     /// Returns the limits that requests of this caller are charged to.
-    fn limits(&self, labels: &[String], values: &LabelValues) -> Option<&Limits> {
-        match self.key(labels, values) {
-            Some(Key { own: Some(own), .. }) if labels == [KEY] => Some(own),
+    fn limits(&self, labels: &[String], values: &LabelValues) -> Option<Applied<'_>> {
+        let borrowed = Vec::from_iter(values.iter().map(Vec::as_slice));
+        let limits = match self.key(labels, values) {
+            Some(Key { own: Some(own), .. }) if labels == [KEY] => own,
             // A key with identity headers is a gateway's, to which rules for each key never apply.
-            Some(key) if !key.known.headers.is_empty() => None,
-            _ => {
-                let template = self.templates.iter().find(|template| template.labels == labels)?;
-                template.get(&values.iter().map(Vec::as_slice).collect::<Vec<_>>()).map(AsRef::as_ref)
-            }
-        }
+            Some(key) if !key.known.headers.is_empty() => return None,
+            _ => self.templates.iter().find(|template| template.labels == labels)?.get(&borrowed)?,
+        };
+        Some(self.applied(limits, labels, &borrowed))
     }
 
     fn shown(&self, labels: &[String], values: &LabelValues) -> AccountUsage {
@@ -220,7 +219,7 @@ impl CallerTable {
             parts.push(format!("({owner})"));
         }
 
-        let limits = self.limits(labels, values);
+        let limits = self.limits(labels, values).map(|applied| applied.limits);
         AccountUsage {
             name: parts.join(" "),
             each: labels.to_vec(),
@@ -266,16 +265,5 @@ impl CallerTable {
                 Err(Problem::invalid(format!("This name or prefix matches several keys. {choices}")))
             }
         }
-    }
-}
-
-impl Limits {
-    fn counters(&self, values: &LabelValues) -> Vec<Counter> {
-        let counters = self.by_mode().flat_map(|(accounts, is_observed)| {
-            let dollars = accounts.budgets.iter().map(|all| (all.caller(values).0, true));
-            let all = dollars.chain(accounts.callers.iter().map(|all| (all.caller(values), false)));
-            all.map(move |(caller, is_usd)| Counter { caller, is_usd, is_observed })
-        });
-        counters.collect()
     }
 }

@@ -121,7 +121,7 @@ impl Fleet {
         let config = format!(
             "proxy: {{ callers_file: {path:?}, forward_proxy: none, linger: 200ms }}\n\
              gossip: {{ lost_pods: keep }}\n\
-             deployments: [{{ model: m, upstream: 'http://upstream/v1', tokenizer: bytes, wait: 2s, \
+             deployments: [{{ model: m, budget_id: m, upstream: 'http://upstream/v1', tokenizer: bytes, wait: 2s, \
              classes: {{ prod: 7, batch: 3 }}, max_parallel_requests: {slots}, price: {{ input: 0, output: {PRICE} }}, \
              limits: [{}, {{ unit: usd, amount: 1000, kind: month }}] }}]\n",
             per_window(requests),
