@@ -374,7 +374,8 @@ def main():
     # `helm upgrade --reuse-values` keeps the empty defaults of 0.8.0.
     leftovers = {"gossip": GOSSIP | {"key": ""}, "proxy": {"credentials": ""}, "callers": CALLERS | {"file": ""}}
     check(not refused(secured | leftovers), "empty values of 0.8.0 are rejected")
-    for allowing in {"persistence": {"enabled": True}}, {"env": [{"name": "QUOTUM_DRY_RUN", "value": "true"}]}:
+    observed = {"config": BUDGETED + "    mode: observe\n"}
+    for allowing in observed, {"persistence": {"enabled": True}}, {"env": [{"name": "QUOTUM_DRY_RUN", "value": "true"}]}:
         check(not refused(NEEDED | {"config": BUDGETED} | allowing), f"a budget is rejected with {allowing}")
 
     theirs = render(secured | {name: {"existingSecret": f"our-{name}"} for name in ("callers", "tls", "monitoring")})

@@ -57,7 +57,8 @@ Then add --set %s.existingSecret=%s-%s` $section $section $entry $.Release.Names
 
 {{/*
 Rejects a budget without volumes, with which no pod would start. The Job cannot do that, because it has no state directory.
-The pods have the last word: this sees only the usual ways to write a budget, and `helm template` sees no callers file.
+An observed budget needs no volume, so a file with `mode: observe` passes. So do budgets in LiteLLM's format, and the
+callers file under `helm template`, which cannot read it. The pods check those when they start.
 */}}
 {{- define "quotum.validate.budgets" -}}
 {{- $variables := .Values.env | default list | toJson -}}
@@ -67,7 +68,8 @@ The pods have the last word: this sees only the usual ways to write a budget, an
     {{- $_ := set $files "The callers file" (lookup "v1" "Secret" $.Release.Namespace . | dig "data" "callers.yaml" "" | b64dec) -}}
   {{- end -}}
   {{- range $file, $text := $files -}}
-    {{- if contains `"unit":"usd"` (fromYaml $text | toJson) -}}
+    {{- $json := fromYaml $text | toJson -}}
+    {{- if and (contains `"unit":"usd"` $json) (not (contains `"mode":"observe"` $json)) -}}
       {{- fail (printf `%s has a budget, whose usage the pods can keep only on persistent volumes. Set persistence.enabled=true.
 In an installed release, follow "Persistent volumes" in docs/kubernetes.md, which keeps the month's usage.` $file) -}}
     {{- end -}}
