@@ -16,8 +16,7 @@ from namespace import Namespace, Pod
 from nodes import Cluster
 from shell import Failure, wait_for
 
-# Whether each scenario has persistent volumes.
-SCENARIOS = {"budget": True, "budget-no-volumes": False}
+SCENARIOS = ("budget",)
 
 # Values of `max_tokens`. A budget of one dollar covers 498 TINY, 199 SMALL or 50 LARGE requests.
 TINY, SMALL, LARGE = 20, 50, 199
@@ -27,8 +26,8 @@ FLOOR = 98
 
 
 class Steps:
-    def __init__(self, namespace: Namespace, has_volumes: bool) -> None:
-        self.namespace, self.fleet = namespace, BudgetFleet(namespace, has_volumes)
+    def __init__(self, namespace: Namespace) -> None:
+        self.namespace, self.fleet = namespace, BudgetFleet(namespace)
         self.upstream, self.client = Upstream(), Client()
         self.problems: list[str] = []
         self.spent: list[str] = []  # The users who have no room for another SMALL request.
@@ -44,9 +43,8 @@ class Steps:
         self.step(f"scale-down from {PODS} pods to 1", lambda _: fleet.scale(1))
         self.step("kill -9 of the only pod", fleet.kill)
         self.step(f"scale-up to {PODS} pods", lambda _: fleet.scale(PODS))  # Five volumes return with old logs.
-        if fleet.has_volumes:
-            self.step("delete pod --all", fleet.delete_all)
-            self.step("kill -9 of all pods", fleet.kill)
+        self.step("delete pod --all", fleet.delete_all)
+        self.step("kill -9 of all pods", fleet.kill)
         before = self.percent(STEADY)
         self.report(f"the steady user spent {before:.2f}% in the steps, and in all {self.spend('end', STEADY, LARGE, TINY)}")
 
@@ -138,7 +136,7 @@ class Steps:
 def play(name: str, cluster: Cluster, out: Path) -> list[str]:
     """Runs one scenario and returns its problems."""
     began, namespace = time.monotonic(), Namespace(name, cluster, out / name)
-    steps = Steps(namespace, SCENARIOS[name])
+    steps = Steps(namespace)
     try:
         steps.run()
     except Exception as error:  # The other scenarios continue.

@@ -46,23 +46,23 @@ def config(upstream: str) -> dict:
 class BudgetFleet:
     """Each operation returns when all pods that remain are ready, and the others have ended."""
 
-    def __init__(self, namespace: Namespace, has_volumes: bool) -> None:
-        self.namespace, self.kubectl, self.has_volumes = namespace, namespace.kubectl, has_volumes
-        self.workload = "statefulset/quotum" if has_volumes else "deployment/quotum"
+    workload = "statefulset/quotum"
+
+    def __init__(self, namespace: Namespace) -> None:
+        self.namespace, self.kubectl = namespace, namespace.kubectl
         self.replicas, self.service = PODS, ""
 
     def install(self, upstream: str, key: str) -> None:
         for node in self.namespace.nodes.values():
             node.load("quotum")
-        if self.has_volumes:
-            self.namespace.create_volumes("state-quotum", PODS)
+        self.namespace.create_volumes("state-quotum", PODS)
         values = {
             "image": {"tag": "local"},
             "replicas": self.replicas,
-            "persistence": {"enabled": self.has_volumes},
+            "persistence": {"enabled": True},
             "config": json.dumps(config(upstream)),
-            "callers": {"file": json.dumps(callers(key))},
-            "gossip": {"key": secrets.token_hex(32)},
+            "callers": self.namespace.write_secret("quotum-callers", "callers.yaml", json.dumps(callers(key))),
+            "gossip": self.namespace.write_secret("quotum-gossip", "gossip.key", secrets.token_hex(32)),
             "drainSeconds": 15,
             "resources": {"requests": {"cpu": "50m"}},
         }

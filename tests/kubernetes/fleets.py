@@ -156,7 +156,8 @@ class Proxy(Fleet):
             "image": {"tag": "local"},
             "config": self.config(),
             "env": variables({"QUOTUM_FIRST_WINDOW": self.options.first_window}),
-            "proxy": {"credentials": self.traffic.api_key},
+            "gossip": self.write_gossip_keys(self.gossip_key),
+            "proxy": self.namespace.write_secret("quotum-proxy", "credentials", self.traffic.api_key),
             "upstream": {"env": {"UPSTREAM_API_KEY": "first"}},
             "discovery": self.options.discovery,
             "drainSeconds": 15,
@@ -164,19 +165,21 @@ class Proxy(Fleet):
         }
         return values | self.placement()
 
+    def write_gossip_keys(self, *keys: str) -> dict[str, str]:
+        return self.namespace.write_secret("quotum-gossip", "gossip.key", "\n".join(keys))
+
     def helm(self, verb: str, values: dict, release: str = "quotum") -> None:
         chart = CHECKOUT / "deploy/chart"
-        values = values | {"gossip": values.get("gossip", {}) | {"lostPods": self.options.lost_pods}}
+        values = values | {"gossip": values["gossip"] | {"lostPods": self.options.lost_pods}}
         run("helm", verb, release, chart, "--namespace", self.namespace.name, "--values", "-", stdin=json.dumps(values))
 
     def apply(self) -> None:
         self.values = self.initial_values()
-        self.helm("install", self.values | {"gossip": {"key": self.gossip_key}})
+        self.helm("install", self.values)
 
     def upgrade(self, **changes: object) -> None:
-        """Runs `helm upgrade`. It passes no gossip key unless the changes have one."""
         self.helm("upgrade", self.values | changes)
-        self.values |= {name: value for name, value in changes.items() if name != "gossip"}
+        self.values |= changes
 
 
 class TwoSites(Proxy):
@@ -186,7 +189,7 @@ class TwoSites(Proxy):
 
     def install_site(self, name: str, other: str, values: dict) -> None:
         site = {"seed": f"{other}-headless.{self.namespace.name}.svc.cluster.local:7946", "cidrs": ["10.78.0.0/16"]}
-        gossip = {"key": self.gossip_key, "otherSites": [site]}
+        gossip = {"existingSecret": "quotum-gossip", "otherSites": [site]}
         self.helm("install", self.initial_values() | values | {"gossip": gossip}, release=name)
 
     def apply(self) -> None:
@@ -217,9 +220,10 @@ class SecuredProxy(Proxy):
         run("openssl", "req", "-x509", "-newkey", "ed25519", "-nodes", "-subj", "/CN=q", "-keyout", key, "-out", certificate)
         self.traffic.tls = ssl.create_default_context(cafile=certificate)
         self.traffic.tls.check_hostname = False
+        callers = json.dumps({"keys": [{"sha256": hashlib.sha256(self.traffic.api_key.encode()).hexdigest()}]})
         return super().initial_values() | {
             "proxy": {},
-            "callers": {"file": json.dumps({"keys": [{"sha256": hashlib.sha256(self.traffic.api_key.encode()).hexdigest()}]})},
+            "callers": self.namespace.write_secret("quotum-callers", "callers.yaml", callers),
             "tls": {"certificate": certificate.read_text(), "key": key.read_text()},
         }
 

@@ -11,11 +11,15 @@ from shell import Failure, run
 
 
 def section_blocks(guide: str, heading: str, language: str) -> list[str]:
+    return blocks_under(heading, language, guide_steps.page(guide))
+
+
+def blocks_under(heading: str, language: str, page: str) -> list[str]:
     """Returns the code blocks between this heading and the next one."""
-    for section in re.split(r"^##+ ", guide_steps.page(guide), flags=re.M):
+    for section in re.split(r"^##+ ", page, flags=re.M):
         if section.startswith(f"{heading}\n"):
             return re.findall(rf"^```{language}\n(.*?)^```", section, re.M | re.S)
-    raise Failure(f"docs/{guide}.md no longer has the section `{heading}`. Update tests/kubernetes.")
+    raise Failure(f"A page no longer has the section `{heading}`. Update tests/kubernetes.")
 
 
 def pushed_image() -> str:
@@ -38,6 +42,13 @@ class GuideShell:
         kubeconfig = shutil.copy(os.environ["KUBECONFIG"], home)
         run("kubectl", "--kubeconfig", kubeconfig, "config", "set-context", "--current", "--namespace", namespace.name)
         self._variables = [f"KUBECONFIG={kubeconfig}", f"PATH={home}:{os.environ['PATH']}"]
+
+    def expect_failure(self, commands: str, message: str) -> str:
+        """Returns the output of commands that must fail with this message."""
+        output = self.run(f"if ({commands.strip()}) 2>&1; then echo 'It must fail.' >&2; exit 1; fi")
+        if message not in output:
+            raise Failure(f"`{commands}` failed without `{message}`: {output}")
+        return output
 
     def run(self, commands: str) -> str:
         """Returns the output, and adds it to commands.txt. Raises Failure at the first command that fails."""

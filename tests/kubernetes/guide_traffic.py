@@ -25,6 +25,9 @@ RESPONSE = json.dumps({"choices": [], "usage": {"prompt_tokens": 10, "completion
 SERVED = "served"
 NO_CONNECTION = "no connection"
 
+# The provider has one address, so the scenarios that need it take turns.
+PROVIDER_IN_USE = threading.Lock()
+
 
 class Provider(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
@@ -53,7 +56,7 @@ def provider(images: Images) -> Iterator[None]:
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(images.provider_certificate, images.provider_key)
 
-    with ProviderServer((HOST, 443), Provider) as server:
+    with PROVIDER_IN_USE, ProviderServer((HOST, 443), Provider) as server:
         server.socket = tls.wrap_socket(server.socket, server_side=True, do_handshake_on_connect=False)
         threading.Thread(target=server.serve_forever, daemon=True).start()
         try:

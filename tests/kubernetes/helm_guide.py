@@ -1,18 +1,21 @@
 """The Helm commands and the config of docs/kubernetes.md, unchanged, under light load of which no request may fail."""
 
+import base64
 import collections
 import contextlib
+import http.client
 import math
 import re
 import time
 import traceback
-from collections.abc import Iterator
+import urllib.request
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import guide_steps
 from fleets import replace
 from guide_shell import GuideShell, pushed_image, section_blocks
-from guide_traffic import NO_CONNECTION, SERVED, Clients, Result, provider
+from guide_traffic import NO_CONNECTION, SERVED, Clients, Result, provider, send
 from judge import report
 from namespace import Namespace
 from nodes import Cluster
@@ -35,6 +38,7 @@ class Installation:
         self.kubectl = namespace.kubectl
         self.shell = GuideShell(namespace)
         self.clients = Clients()
+        self.api_key = ""
         self.problems: list[str] = []
         self._judged = 0
         self._outage_start = math.inf
@@ -96,8 +100,11 @@ class Installation:
 
     def install(self) -> None:
         (self.shell.folder / "quotum.yaml").write_text(guide_steps.blocks("kubernetes", "yaml")[0])
-        api_key = self.shell.run(commands("With Helm")).splitlines()[0]
-        self.clients.start(self.namespace.field("service/quotum", ".spec.clusterIP"), api_key)
+        self.run_install(commands("With Helm"))
+
+    def run_install(self, install: str) -> None:
+        self.api_key = self.shell.run(install).splitlines()[0]
+        self.clients.start(self.namespace.field("service/quotum", ".spec.clusterIP"), self.api_key)
 
         self.wait_for_new_pods(set())
         if not self.has_everywhere("runs with preset: whole_limit\n"):
@@ -107,22 +114,81 @@ class Installation:
         files = ["configmap/quotum", "secret/quotum-callers"]
         return self.kubectl("get", *files, "--output=jsonpath={.items[*].metadata.resourceVersion}")
 
-    def try_mistake(self, name: str, field: str, mistake: str) -> None:
-        """Runs the guide's upgrade with a misspelt field in this file, and then restores the file."""
-        [upgrade] = re.findall(r"^helm upgrade (?:.*\\\n)*.*", commands("Change a limit"), re.M)
-        [show_logs] = re.findall(r"`(kubectl logs [^`]*quotum-check[^`]*)`", guide_steps.page("kubernetes"))
+    def try_mistake(self, name: str, field: str, mistake: str, change: str) -> None:
+        """Runs the guide's command for a change with a misspelt field in this file, and then restores the file."""
         versions = self.mounted_versions()
-
         file = self.shell.folder / name
         valid = file.read_text()
+
         file.write_text(replace(valid, f"{field}:", f"{mistake}:"))
-        self.shell.run(f"if {upgrade} 2>&1; then echo 'The upgrade accepted an invalid {name}.' >&2; exit 1; fi")
+        self.shell.expect_failure(change, "unknown field")
         file.write_text(valid)
 
         if self.mounted_versions() != versions:
-            self.problems.append(f"the upgrade with an invalid {name} changed the pods' files")
-        if not re.search(rf"{name}:\d+.*unknown field", self.shell.run(show_logs)):
-            self.problems.append(f"`{show_logs}` does not show the mistake in {name}")
+            self.problems.append(f"an invalid {name} changed the pods' files")
+
+    def try_mistakes(self) -> None:
+        [upgrade] = re.findall(r"^helm upgrade .*", commands("Change a limit"), re.M)
+        [show_logs] = re.findall(r"`(kubectl logs [^`]*quotum-check[^`]*)`", guide_steps.page("kubernetes"))
+
+        self.try_mistake("quotum.yaml", "amount", "amout", upgrade)
+        if not re.search(r"quotum.yaml:\d+.*unknown field", self.shell.run(show_logs)):
+            self.problems.append(f"`{show_logs}` does not show the mistake")
+
+        self.try_mistake("callers.yaml", "sha256", "sha265", commands("Change the callers file"))
+        for section in "callers", "monitoring":
+            self.shell.expect_failure(f"{upgrade} --set {section}.existingSecret=absent", "Create it first")
+
+        self.namespace.write_secret("invalid", "callers.yaml", "keys: [{ sha265: a }]")
+        self.shell.expect_failure(f"{upgrade} --set callers.existingSecret=invalid", "unknown field")
+
+    def wait_for_outcome(self, api_key: str, expected: str) -> None:
+        """Waits until a request with this key has the same outcome at every pod."""
+
+        def outcome(address: str) -> str:
+            with contextlib.closing(http.client.HTTPConnection(address, 4000, timeout=10)) as connection:
+                return send(connection, api_key)
+
+        self.namespace.refresh_volumes()
+        addresses = [pod.address for pod in self.namespace.pods()]
+        wait_for(f"{expected} at every pod", lambda: all(outcome(each).startswith(expected) for each in addresses))
+
+    def revoke_and_roll_back(self) -> None:
+        """Rolls back to a revision at whose time a key was valid."""
+        file = self.shell.folder / "callers.yaml"
+        without_key = file.read_text()
+        api_key = self.shell.run("quotum key new --team search --add-to callers.yaml")
+        self.shell.run(commands("Change the callers file"))
+        self.wait_for_outcome(api_key, SERVED)
+        self.shell.run("helm upgrade quotum deploy/chart --reuse-values")
+
+        file.write_text(without_key)
+        self.shell.run(commands("Change the callers file"))
+        self.shell.run("helm upgrade quotum deploy/chart --reuse-values")
+        self.wait_for_outcome(api_key, "401")
+
+        version = self.namespace.field("secret/quotum-callers", ".metadata.resourceVersion")
+        self.shell.run("helm rollback quotum")
+        if self.namespace.field("secret/quotum-callers", ".metadata.resourceVersion") != version:
+            self.problems.append("helm rollback changed the callers file")
+
+    def add_metrics_key(self) -> None:
+        def shows_teams(address: str, key: str) -> bool:
+            request = urllib.request.Request(f"http://{address}:9090/metrics", headers={"authorization": f"Bearer {key}"})
+            with urllib.request.urlopen(request, timeout=10) as response:
+                return b'team="search"' in response.read()
+
+        old = self.containers()
+        self.shell.run(commands("Monitoring"))
+        key = base64.b64decode(self.namespace.field("secret/quotum-metrics", ".data.key")).decode()
+        self.namespace.refresh_volumes()
+
+        addresses = [pod.address for pod in self.namespace.pods()]
+        wait_for("the metrics of teams at every pod", lambda: all(shows_teams(each, key) for each in addresses), 120)
+        if any(shows_teams(each, "another") for each in addresses):
+            self.problems.append("another key gets the metrics of teams")
+        if self.containers() != old:
+            self.problems.append("the metrics key restarted a pod")
 
     def change_limit(self) -> None:
         old = self.containers()
@@ -165,10 +231,13 @@ def follow_guide(fleet: Installation) -> None:
     with fleet.step("install"):
         fleet.install()
     with fleet.step("invalid files"):
-        fleet.try_mistake("quotum.yaml", "amount", "amout")
-        fleet.try_mistake("callers.yaml", "sha256", "sha265")
+        fleet.try_mistakes()
     with fleet.step("a changed limit"):
         fleet.change_limit()
+    with fleet.step("a revoked key and a rollback"):
+        fleet.revoke_and_roll_back()
+    with fleet.step("the metrics key"):
+        fleet.add_metrics_key()
     with fleet.step("rollout"):
         fleet.roll("deployment/quotum")
     with fleet.step("the switch to volumes"):
@@ -179,14 +248,14 @@ def follow_guide(fleet: Installation) -> None:
         fleet.restart_all()
 
 
-def play(name: str, cluster: Cluster, out: Path) -> list[str]:
+def play(name: str, cluster: Cluster, out: Path, steps: Callable[[Installation], None] = follow_guide) -> list[str]:
     began = time.monotonic()
     namespace = Namespace(name, cluster, out / name)
     fleet = Installation(namespace)
 
     with provider(cluster.images):
         try:
-            follow_guide(fleet)
+            steps(fleet)
         except Exception as error:  # The other scenarios continue.
             fleet.problems.append(str(error) if isinstance(error, Failure) else traceback.format_exc())
         fleet.clients.stop()

@@ -1,8 +1,10 @@
 """Container images, built without a registry from files on this machine."""
 
+import functools
 import hashlib
 import io
 import json
+import os
 import re
 import runpy
 import shutil
@@ -18,7 +20,9 @@ from shell import run
 
 HERE = Path(__file__).resolve().parent
 CHECKOUT = HERE.parents[1]
-NAMES = ("pause", "quotum", "axum", "fastapi", "litellm")
+NAMES = ("pause", "quotum", "released", "axum", "fastapi", "litellm")
+# The commit of 0.8.0. `run` builds its binary, and passes the path in QUOTUM_RELEASED.
+RELEASED = "6cb9cc63"
 CERTIFICATES = Path("/etc/ssl/certs/ca-certificates.crt")
 # cluster/control-plane resolves this name to the mock in guide_traffic.py.
 PROVIDER = "api.openai.com"
@@ -64,15 +68,17 @@ class Images:
     def _content(self, name: str) -> tuple[list[bytes], dict]:
         if name == "pause":
             return [layer({"pause": Path(shutil.which("catatonit"))})], {"Entrypoint": ["/pause", "-P"], "User": "65535"}
-        if name == "quotum":
+        if name in ("quotum", "released"):
+            binary = self.quotum if name == "quotum" else Path(os.environ["QUOTUM_RELEASED"])
             # The released image's top layer and settings, on this machine's libraries.
             release = runpy.run_path(str(CHECKOUT / "release/image.py"))
-            base = layer(libraries([self.quotum]) | {str(CERTIFICATES): self._trust_store()})
-            return [base, release["layer_of"](self.quotum)], json.loads(release["settings"]([]))["config"]
+            base = layer(libraries([binary]) | {str(CERTIFICATES): self._trust_store})
+            return [base, release["layer_of"](binary)], json.loads(release["settings"]([]))["config"]
         if name == "axum":
             return [layer({"proxy": self.example} | libraries([self.example]))], {"Entrypoint": ["/proxy"], "User": "65532"}
         return self._python(name)
 
+    @functools.cached_property
     def _trust_store(self) -> Path:
         """Creates the mock provider's certificate, and returns a file with it and the system's certificates."""
         subject = ["-subj", f"/CN={PROVIDER}", "-addext", f"subjectAltName=DNS:{PROVIDER}"]

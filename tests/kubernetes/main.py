@@ -16,6 +16,7 @@ import kubectl_guides
 import litellm_guide
 import scenarios
 import service_accounts
+import upgrade
 from fleets import AxumProxy, BareSidecar, Embedded, Envoy, Fleet, LiteLLM, Options, Proxy, SecuredProxy, Sidecar, TwoSites
 from images import Images
 from judge import Judge, report
@@ -81,10 +82,11 @@ SEPARATE = dict.fromkeys(budget.SCENARIOS, budget.play) | dict.fromkeys(gateway.
 SEPARATE |= dict.fromkeys(service_accounts.SCENARIOS, service_accounts.play)
 SEPARATE |= dict.fromkeys(helm_guide.SCENARIOS, helm_guide.play)
 SEPARATE |= dict.fromkeys(kubectl_guides.SCENARIOS, kubectl_guides.play)
+SEPARATE |= dict.fromkeys(upgrade.SCENARIOS, upgrade.play)
 NAMES = [*CASES, *SEPARATE]
 GROUPS = {
     "default": [*helm_guide.SCENARIOS, *DEFAULT, *service_accounts.SCENARIOS],
-    "long": [*budget.SCENARIOS, *gateway.SCENARIOS, *LONG, *kubectl_guides.SCENARIOS],
+    "long": [*budget.SCENARIOS, *gateway.SCENARIOS, *upgrade.SCENARIOS, *LONG, *kubectl_guides.SCENARIOS],
 }
 
 
@@ -129,6 +131,8 @@ def main() -> int:
     # Before any traffic starts, because building holds the GIL and would delay the load and the upstream's timestamps.
     for image in {"pause", "quotum", *(CASES[name][0].image for name in names if name in CASES)}:
         images.build(image)
+    if set(upgrade.SCENARIOS) & set(names):
+        images.build("released")
     cluster = Cluster(arguments.state, images)
     report("cluster", f"ready; logs go to {out}")
     # Each start of LiteLLM keeps a core busy for half a minute, which would delay other scenarios' requests.

@@ -41,6 +41,12 @@ class Namespace:
     def kubectl(self, *arguments: str | Path, stdin: str = "") -> str:
         return run("kubectl", "--namespace", self.name, *arguments, stdin=stdin)
 
+    def write_secret(self, name: str, entry: str, text: str) -> dict[str, str]:
+        """Creates or updates a Secret, and returns the chart's values that name it."""
+        secret = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "stringData": {entry: text}}
+        self.kubectl("apply", "-f", "-", stdin=json.dumps(secret))
+        return {"existingSecret": name}
+
     def add_node(self) -> None:
         self.own_node = self.cluster.add_node(self.name)
         self.nodes[self.own_node.name] = self.own_node

@@ -1,5 +1,6 @@
 """A real Prometheus beside the control plane. Its scrape jobs are the monitors of deploy/monitoring."""
 
+import base64
 import contextlib
 import json
 import os
@@ -12,7 +13,6 @@ from collections.abc import Iterator
 
 import yaml
 
-from images import CHECKOUT
 from namespace import Namespace
 from shell import run, wait_for
 from traffic import HOST
@@ -26,7 +26,7 @@ def in_snake_case(rule: dict) -> dict:
     return {re.sub("([A-Z])", r"_\1", name).lower(): value for name, value in rule.items()}
 
 
-def job(monitor: dict, namespace: str) -> dict:
+def job(monitor: dict, namespace: str, secrets: dict[str, dict]) -> dict:
     """Translates a PodMonitor or a ServiceMonitor as the Prometheus operator does."""
     spec = monitor["spec"]
     if monitor["kind"] == "PodMonitor":
@@ -41,7 +41,12 @@ def job(monitor: dict, namespace: str) -> dict:
     rules.append({"source_labels": ["__meta_kubernetes_pod_name"], "target_label": "pod"})
     rules += map(in_snake_case, endpoint.get("relabelings", []))
 
-    return {
+    authorization = {}
+    if reference := endpoint.get("authorization", {}).get("credentials"):
+        key = base64.b64decode(secrets[reference["name"]]["data"][reference["key"]]).decode()
+        authorization = {"authorization": {"credentials": key}}
+
+    return authorization | {
         "job_name": f"{monitor['kind']}/{monitor['metadata']['name']}",
         "metrics_path": endpoint["path"],
         "scrape_interval": endpoint["interval"],
@@ -77,8 +82,14 @@ class Prometheus:
 
 @contextlib.contextmanager
 def running(namespace: Namespace) -> Iterator[Prometheus]:
-    objects = yaml.safe_load_all(run("kubectl", "kustomize", CHECKOUT / "deploy/monitoring"))
-    jobs = [job(each, namespace.name) for each in objects if each["kind"].endswith("Monitor")]
+    """Installs deploy/monitoring from the copy in the scenario's folder. Only its Secret goes to the cluster."""
+    folder = namespace.folder / "deploy/monitoring"
+    (folder / "metrics.key").write_text(run("openssl", "rand", "-hex", "32") + "\n")
+    objects = list(yaml.safe_load_all(run("kubectl", "kustomize", folder)))
+    secrets = {each["metadata"]["name"]: each for each in objects if each["kind"] == "Secret"}
+    namespace.kubectl("apply", "-f", "-", stdin=yaml.safe_dump_all(secrets.values()))
+
+    jobs = [job(each, namespace.name, secrets) for each in objects if each["kind"].endswith("Monitor")]
     config = namespace.folder / "prometheus.yaml"
     config.write_text(yaml.safe_dump({"scrape_configs": jobs}))
 

@@ -60,52 +60,33 @@ def steady(_fleet: Fleet, judge: Judge) -> None:
 # Keys
 
 
-def expect_refusal(fleet: Proxy, *keys: str) -> None:
-    try:
-        fleet.upgrade(gossip={"key": "\n".join(keys)})
-    except Failure as refusal:
-        if "To rotate it" in str(refusal):
-            return
-        raise
-    raise Failure("helm upgrade accepted a gossip key that splits the fleet.")
-
-
 def rotate(fleet: Proxy, *keys: str) -> None:
     def rotations() -> int:
         return fleet.namespace.log().count('"event":"key_rotated"')
 
     expected = rotations() + len(fleet.namespace.pods())
-    fleet.upgrade(gossip={"key": "\n".join(keys)})
+    fleet.write_gossip_keys(*keys)
     fleet.namespace.refresh_volumes()
     wait_for("key_rotated in every pod", lambda: rotations() >= expected)
 
 
 def helm_keys(fleet: Proxy, judge: Judge) -> None:
     old, new = fleet.gossip_key, secrets.token_hex(32)
-    with judge.step("helm upgrade with another gossip key is refused", floor=90):
-        expect_refusal(fleet, new)
-        expect_refusal(fleet, new, old)
-    with judge.step("gossip key rotation in three upgrades", floor=90):
+    with judge.step("gossip key rotation in three steps", floor=90):
         rotate(fleet, old, new)
-        expect_refusal(fleet, new)
         rotate(fleet, new, old)
         rotate(fleet, new)
-    with judge.step("helm upgrade with another upstream key and no gossip key", floor=90, is_lossless=True):
-        installed = fleet.namespace.field("secret/quotum-gossip", ".data")
+    with judge.step("helm upgrade with another upstream key", floor=90, is_lossless=True):
         fleet.upgrade(upstream={"env": {"UPSTREAM_API_KEY": "second"}})
-        if fleet.namespace.field("secret/quotum-gossip", ".data") != installed:
-            raise Failure("helm upgrade without a gossip key changed the installed one.")
         fleet.wait_for_replacement()
         wait_for("the new key at the upstream", lambda: fleet.traffic.upstream_key == "second")
 
 
 def foreign_key(fleet: Proxy, judge: Judge) -> None:
-    """A rollout to a Secret that the chart cannot check. The new pod can never decrypt its peers' gossip."""
-    with judge.step("rollout to an existing Secret with another gossip key"):
+    """The new pod can never decrypt its peers' gossip."""
+    with judge.step("rollout to a Secret with another gossip key"):
         old = {pod.name for pod in fleet.namespace.pods()}
-        fleet.kubectl("create", "secret", "generic", "foreign", f"--from-literal=gossip.key={secrets.token_hex(32)}")
-        fleet.kubectl("annotate", "secret/quotum-gossip", "helm.sh/resource-policy=keep")
-        fleet.upgrade(gossip={"existingSecret": "foreign"})
+        fleet.upgrade(gossip=fleet.namespace.write_secret("foreign", "gossip.key", secrets.token_hex(32)))
         judge.wait_for_windows(time.time() + 90, 1)  # Longer than the DNS cache and `patience` together.
         ready = {pod.name for pod in fleet.namespace.pods() if pod.is_ready}
         if ready != old:

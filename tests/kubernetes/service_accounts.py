@@ -38,8 +38,8 @@ def install(namespace: Namespace) -> str:
         "replicas": 1,
         "discovery": "dns",  # So that only `automountToken` mounts the token.
         "config": json.dumps({"proxy": {"callers_file": "/etc/quotum/callers/callers.yaml"}, "deployments": [deployment]}),
-        "gossip": {"key": secrets.token_hex(32)},
-        "callers": {"file": callers_file(namespace)},
+        "gossip": namespace.write_secret("quotum-gossip", "gossip.key", secrets.token_hex(32)),
+        "callers": namespace.write_secret("quotum-callers", "callers.yaml", callers_file(namespace)),
         "serviceAccount": {"automountToken": True},
         "resources": {"requests": {"cpu": "50m"}},
     }
