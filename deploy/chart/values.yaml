@@ -128,7 +128,7 @@ monitoring:
   enabled: false
   labels: {} # Labels that your Prometheus selects, such as release: prometheus.
   # A Secret with the entry key, which can only read metrics. Without it, Prometheus gets no metrics of teams.
-  # With embedded.enabled, your pods must mount the same Secret.
+  # The key must not end in a newline, which Prometheus cannot send. With embedded.enabled, your pods must mount the Secret.
   existingSecret: ""
 
 # For your own pods that embed quotum, such as LiteLLM's. Installs no proxy, only the headless Service,

@@ -1,4 +1,4 @@
-#   openssl rand -hex 32 > deploy/monitoring/metrics.key
+#   echo "key=$(openssl rand -hex 32)" > deploy/monitoring/metrics.env
 #   kubectl apply -k deploy/monitoring
 #
 # Scrapes the proxy, sidecars, LiteLLM's callback and Envoy's rate limit service in this namespace, and adds the alert
@@ -14,7 +14,8 @@ resources:
 # The operator ignores a monitor whose Secret is missing, so both are applied together.
 secretGenerator:
   - name: quotum-metrics
-    files:
-      - key=metrics.key
+    # Unlike `files`, this drops the line's end. Prometheus cannot scrape with a key that ends in a newline.
+    envs:
+      - metrics.env
 generatorOptions:
   disableNameSuffixHash: true

@@ -139,6 +139,9 @@ class Installation:
         for section in "callers", "monitoring":
             self.shell.expect_failure(f"{upgrade} --set {section}.existingSecret=absent", "Create it first")
 
+        self.namespace.write_secret("two-lines", "key", "a-key\n")
+        self.shell.expect_failure(f"{upgrade} --set monitoring.existingSecret=two-lines", "contains a newline")
+
         self.namespace.write_secret("invalid", "callers.yaml", "keys: [{ sha265: a }]")
         self.shell.expect_failure(f"{upgrade} --set callers.existingSecret=invalid", "unknown field")
 

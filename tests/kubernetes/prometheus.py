@@ -84,7 +84,8 @@ class Prometheus:
 def running(namespace: Namespace) -> Iterator[Prometheus]:
     """Installs deploy/monitoring from the copy in the scenario's folder. Only its Secret goes to the cluster."""
     folder = namespace.folder / "deploy/monitoring"
-    (folder / "metrics.key").write_text(run("openssl", "rand", "-hex", "32") + "\n")
+    [create_key] = re.findall(r"^#   (echo .*)", (folder / "kustomization.yaml").read_text(), re.M)
+    run("env", "--chdir", namespace.folder, "bash", "-c", create_key)
     objects = list(yaml.safe_load_all(run("kubectl", "kustomize", folder)))
     secrets = {each["metadata"]["name"]: each for each in objects if each["kind"] == "Secret"}
     namespace.kubectl("apply", "-f", "-", stdin=yaml.safe_dump_all(secrets.values()))

@@ -444,7 +444,7 @@ def main():
         check(*same("deploy/", base, without_checksum(old_cluster)))
         asked = kustomized(".", files | uncommented("."))
         check(*same("deploy/spread", asked, without_checksum(render(NEEDED))))
-        monitoring = kustomized("monitoring", {"metrics.key": KEY})
+        monitoring = kustomized("monitoring", {"metrics.env": f"key={KEY}"})
         monitored = {"monitoring": {"enabled": True, "existingSecret": "quotum-metrics"}}
         everything = render(NEEDED | monitored) + render(CASES["embedded"] | monitored)
         for name in ("envoy", "litellm"):

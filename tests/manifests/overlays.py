@@ -1,5 +1,6 @@
 """Checks of the objects that the guides' commands apply. A shell function replaces kubectl, so no cluster is contacted."""
 
+import base64
 import os
 import shutil
 import subprocess
@@ -135,6 +136,7 @@ def metrics_key_rules(monitoring: list[dict], *workloads: dict) -> dict[str, boo
     sent = [each.get("authorization") for spec in specs for each in spec.get("endpoints") or spec["podMetricsEndpoints"]]
     return {
         "a monitor does not send the key": sent == [{"credentials": {"name": name, "key": entry}}] * 3,
+        "the key ends in a newline": base64.b64decode(secret["data"][entry]) == b"a-key",
         "pods read another key": {metrics_key_file(each) for each in (*workloads, example)} == {(name, entry)},
     }
 
@@ -148,7 +150,7 @@ def problems(releases: list[str]) -> Iterator[str]:
     for each in *proxy, one(persistent, "StatefulSet"), *envoy, sidecar, policy:
         kubernetes_validate.validate(each, releases[-1], strict=True)
 
-    monitoring = applied("kubectl apply -k deploy/monitoring", {"deploy/monitoring/metrics.key": "a-key"})
+    monitoring = applied("kubectl apply -k deploy/monitoring", {"deploy/monitoring/metrics.env": "key=a-key\n"})
     monitors = [each["spec"] for each in monitoring if each["kind"] == "PodMonitor"]
     embedded = follow("kubernetes", "recommended/embedded")
     groups = {

@@ -17,6 +17,11 @@ config, and checks it offline. It gets no gossip key, provider key or token.
 {{- end }}
 {{- end }}
 {{- end }}
+{{- with $isEnabled | ternary $secrets.monitoring "" }}
+{{- if lookup "v1" "Secret" $.Release.Namespace . | dig "data" "key" "" | b64dec | contains "\n" }}
+{{- fail (printf `The key in the Secret %s contains a newline, which Prometheus cannot send, so it would scrape nothing. Create the Secret with --from-literal=key="$(openssl rand -hex 32)".` .) }}
+{{- end }}
+{{- end }}
 {{- if and $isEnabled (not .Values.embedded.enabled) }}
 {{- /* The Job cannot see a missing provider key. If the release owns the keys, their names are known here. */}}
 {{- if and .Values.upstream.env (not .Values.upstream.existingSecret) }}
