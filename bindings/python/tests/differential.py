@@ -309,9 +309,9 @@ class Proxy:
         self.client = httpx.AsyncClient(transport=httpx.ASGITransport(proxy_server.app), base_url="http://litellm.invalid")
 
     def add_callback(self) -> None:
-        self.pod = quotum.litellm.handler.pod = RecordingPod(quotum.litellm.handler.pod)
+        self.pod = quotum.litellm.handler._admission.pod = RecordingPod(quotum.litellm.handler.pod)
         litellm.callbacks.insert(0, quotum.litellm.handler)
-        quotum.litellm.handler._declare(proxy_server.llm_model_list)
+        quotum.litellm.handler._deployments.declare(proxy_server.llm_model_list)
         until(lambda: self.pod.seat == "owner", 30.0, "the pod's start")
 
     async def send(self, case: Case) -> None:

@@ -323,13 +323,13 @@ def test_every_limit_that_litellm_has_for_a_caller_is_found():
         user_id="alice", user_rpm_limit=3, team_id="red", team_tpm_limit=0, team_member_rpm_limit=2,
         team_metadata={"model_rpm_limit": {"gpt": 7}, "rpm_limit_type": "dynamic"}, end_user_id=None, end_user_rpm_limit=9,
     )  # fmt: skip
-    assert quotum.litellm._callers.payers(who, "gpt") == [
+    assert quotum._callers.payers(who, "gpt") == [
         {"each": "key", "values": ["hash"], "shown": "d04b98f4", "tpm": 1_000},
         {"each": "key and model", "values": ["hash", "gpt"], "shown": "d04b98f4 x gpt", "tpm": 500},
         {"each": "user", "values": ["alice"], "shown": "alice", "rpm": 3},
         {"each": "team member", "values": ["red", "alice"], "shown": "red x alice", "rpm": 2},
     ]
-    assert quotum.litellm._callers.payers(SimpleNamespace(), "gpt") == []
+    assert quotum._callers.payers(SimpleNamespace(), "gpt") == []
 
 
 def test_a_caller_pays_one_request_for_a_request_that_cannot_connect(callback):

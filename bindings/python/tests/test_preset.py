@@ -141,7 +141,9 @@ def test_the_callback_joins(start: Start, preset: str, expected: str) -> None:
 @pytest.mark.parametrize(("has_seeds", "scope"), [(True, "across all pods"), (False, "on this pod")])
 def test_the_log_says_where_the_limits_hold(start: Start, caplog: Any, has_seeds: bool, scope: str) -> None:
     callback = start(**(fleet_of_one() if has_seeds else {}))
-    callback._declare([{"model_name": "m", "litellm_params": {"model": "gpt-4o", "rpm": 6}, "model_info": {"id": "m"}}])
+    callback._deployments.declare(
+        [{"model_name": "m", "litellm_params": {"model": "gpt-4o", "rpm": 6}, "model_info": {"id": "m"}}]
+    )
     assert f"quotum now enforces these limits {scope}" in caplog.text
 
 

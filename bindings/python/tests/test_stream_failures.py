@@ -325,7 +325,9 @@ def test_a_full_fallback_after_a_failed_stream_asks_for_an_early_retry(rig):
 
 def test_a_deployment_with_a_provider_learns_of_a_429_in_a_stream(rig, monkeypatch):
     errors = []
-    monkeypatch.setattr(rig.hooks, "_tell", lambda attempt, error: errors.append((attempt.deployment, error.status_code)))
+    monkeypatch.setattr(
+        rig.hooks._endings, "tell", lambda attempt, error: errors.append((attempt.deployment, error.status_code))
+    )
     rig.route("gemini", "429")
     rig.call("responses")
     assert errors == [("first", 429)]

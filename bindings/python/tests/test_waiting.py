@@ -366,7 +366,7 @@ def test_a_callers_reservation_that_the_pod_has_lost_is_made_again(gateway):
     async def main():
         data = {"model": "chat", **CHAT, "litellm_call_id": "one"}
         await gateway.callback.async_pre_call_hook(caller("team"), None, data, "acompletion")
-        gateway.callback.pod.ended(quotum.litellm._paying.get().held[0].number, "unsent")
+        gateway.callback.pod.ended(quotum._state.paying.get().held[0].number, "unsent")
         await gateway.router.acompletion(**data)
 
     asyncio.run(main())

@@ -60,7 +60,8 @@ def check(path: Path) -> Findings:
 
 def _check_deployments(config: Mapping[str, Any], findings: Findings) -> None:
     from . import _declarations, _parallel
-    from .litellm import _declared, _is_limited, _is_paused, _limits, handler
+    from ._limits import declaration_of, limits_of
+    from .litellm import handler
 
     deployments = _deployments(config)
     parallel = _parallel.ParallelLimits(handler.pod)
@@ -68,18 +69,18 @@ def _check_deployments(config: Mapping[str, Any], findings: Findings) -> None:
 
     settings = _mapping(config, "litellm_settings")
     priorities = {name: settings.get(name) for name in ("priority_reservation", "priority_reservation_settings")}
-    classes = {"priorities": priorities} if handler._holds_callers else {}
+    classes = {"priorities": priorities} if handler.holds_callers else {}
 
     limited = {}
     for name, deployment in deployments.items():
-        limits = _limits(deployment, parallel)
+        limits = limits_of(deployment, parallel)
         try:
-            declaration = _declared(name, deployment, limits) | classes
+            declaration = declaration_of(name, deployment, limits) | classes
             handler.pod.check_terms(json.dumps([declaration]))
         except (TypeError, ValueError) as error:
             findings.problems.append(str(error))
             continue
-        if _is_limited(limits) and not _is_paused(limits):
+        if limits.is_limited() and not limits.is_paused():
             limited[name] = declaration
 
     problems = _declarations.problems_of(limited, {})

@@ -6,54 +6,26 @@ import contextvars
 import copy
 import math
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any
-from urllib.parse import quote
+from typing import Any
 
 import httpx
 import litellm
 
-from . import _caller_limits, _private, _remaining, _reports
+from . import _private, _remaining, _reports
 from ._denied import Denied
+from ._rejection_headers import caller_limit, headers_of
+from ._stream_failures import SentAttempt
 
-if TYPE_CHECKING:
-    from ._stream_failures import SentAttempt
-
-__all__ = ["Response", "current", "headers_of", "is_caller_rejection", "refusal"]
+__all__ = ["Response", "current", "is_caller_rejection", "refusal"]
 
 _PREFIX = "quotum: "
-_PRINTABLE = "".join(map(chr, range(32, 127)))
-# Some SDKs sleep for any `retry-after`. Beyond this many seconds, a header forbids the retry.
-_LONGEST_SLEEP = 600
 # The seconds after which a deployment that has failed is worth another try. It is LiteLLM's default cooldown.
 _AFTER_FAILURE = 5.0
-
-
-def _caller_limit(denied: Denied) -> tuple[str, str] | None:
-    """Returns LiteLLM's names for the kind and the unit of the caller's limit that has rejected a request."""
-    kind = _caller_limits.kind_of(denied.deployment.removeprefix("each ")) if denied.deployment.startswith("each ") else None
-    return (kind, "max_parallel_requests" if denied.unit == "parallel_requests" else denied.unit) if kind else None
 
 
 def is_caller_rejection(error: BaseException) -> bool:
     """Whether an error comes from a caller's limit, in LiteLLM's limiter or in quotum."""
     return getattr(error, "category", None) == "litellm_rate_limit"
-
-
-def headers_of(denied: Denied) -> dict[str, str]:
-    headers = {"x-quotum-refused-by": "quotum", "x-quotum-reason": denied.reason}
-    if denied.unit == "parallel_requests":
-        scope = "each=key" if denied.deployment == "each key" else f"deployment={denied.deployment}"
-        headers["x-quotum-limit"] = f"{denied.limit};{scope}"
-    elif denied.limit:
-        headers["x-quotum-limit"] = f"{denied.deployment}: {denied.limit}"
-    if limit := _caller_limit(denied):
-        headers["rate_limited_by"], headers["rate_limit_type"] = limit
-    if denied.retry_after is None or denied.retry_after > _LONGEST_SLEEP:
-        headers["x-should-retry"] = "false"
-    if denied.retry_after is not None:
-        headers["retry-after"] = str(max(1, math.ceil(denied.retry_after)))
-        headers["retry-after-ms"] = str(max(1, math.ceil(denied.retry_after * 1_000)))
-    return {name: quote(value, safe=_PRINTABLE) for name, value in headers.items()}
 
 
 def _message(denied: Denied) -> str:
@@ -71,7 +43,7 @@ def refusal(model: str, denied: Denied, retry: bool = False, in_retry_loop: bool
     exception's `retry-after`. In the proxy, only the HTTP response therefore gets that header. A program without the proxy
     gets it on the exception, unless `in_retry_loop` is set.
     """
-    message, limit = _message(denied), _caller_limit(denied)
+    message, limit = _message(denied), caller_limit(denied)
     error = _private.caller_rejection(message, model, *limit) if limit else None
     if error is None:
         response = httpx.Response(429, request=httpx.Request("POST", "https://quotum.invalid"))
@@ -115,7 +87,7 @@ class Response:
         if not self._has_failed_with_it:
             self.rejection = None
         denied = self.rejection
-        if denied is None or _caller_limit(denied) or (denied.retry_after or math.inf) <= _AFTER_FAILURE:
+        if denied is None or caller_limit(denied) or (denied.retry_after or math.inf) <= _AFTER_FAILURE:
             return
         if self._has_failed_briefly or await has_cooldown(denied.deployment):
             # Another deployment may serve the request long before this limit has room.

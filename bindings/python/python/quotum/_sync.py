@@ -13,16 +13,17 @@ import inspect
 import json
 import time
 import weakref
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Protocol
+from typing import Any
 
 import litellm
 
 from . import _private, _request_body, _routers, _unreserved
 from ._candidates import id_of
 from ._denied import Denied
-from ._quotum import Body, HeldSlot, Pod
+from ._deployments import Deployments
+from ._quotum import Body, HeldSlot
 from ._refusals import refusal
 from ._sizing import Sizer
 
@@ -30,15 +31,6 @@ __all__ = ["check", "install", "release", "written"]
 
 # Each method, with the name of its second argument.
 _METHODS = {"completion": "messages", "embedding": "input", "text_completion": "prompt"}
-
-
-class Hooks(Protocol):
-    pod: Pod
-
-    def _usable(self, deployments: Sequence[Any]) -> dict[str, Any]:
-        """Returns the deployments by name, or nothing if none has limits. Raises Denied if none may be used."""
-
-    def _open_levels(self, deployments: Sequence[Any]) -> list[dict[str, Any]]: ...
 
 
 class _Reservation:
@@ -51,9 +43,9 @@ class _Reservation:
 
 
 class _Call:
-    def __init__(self, hooks: Hooks, router: Any, method: str, request: Mapping[str, Any]) -> None:
-        self._hooks, self._router, self._method, self._request = hooks, router, method, request
-        self.pod = hooks.pod
+    def __init__(self, deployments: Deployments, router: Any, method: str, request: Mapping[str, Any]) -> None:
+        self._deployments, self._router, self._method, self._request = deployments, router, method, request
+        self.pod = deployments.pod
         self.model = str(request.get("model"))
         self.reservation: _Reservation | None = None
         self._falls_back = _private.falls_back(router, request)
@@ -72,10 +64,10 @@ class _Call:
         if any(id_of(one) == self.model != one.get("model_name") for one in group):
             self._falls_back = False  # The router does not call `check` for an id.
         try:
-            by_name = self._hooks._usable(group)
+            by_name = self._deployments.usable(group)
             if not by_name:
                 return []
-            room = self._hooks.pod.room_blocking(list(by_name), *self._body(by_name), self._waits) if len(by_name) > 1 else []
+            room = self.pod.room_blocking(list(by_name), *self._body(by_name), self._waits) if len(by_name) > 1 else []
             if room:
                 return [id_of(one) for one in group if id_of(one) not in {id_of(by_name[name]) for name in room}]
             held = self._reserve(by_name, self.model)
@@ -97,7 +89,7 @@ class _Call:
             if not by_name or not self._reserve(by_name, model).is_for_fallback:
                 return
         # A rejection here keeps the fallback's reservation.
-        here = _Reservation(by_name, *self._hooks.pod.reserve_blocking([list(by_name)], *self._body(by_name), False))
+        here = _Reservation(by_name, *self.pod.reserve_blocking([list(by_name)], *self._body(by_name), False))
         self.end()
         self.reservation = here
 
@@ -106,11 +98,11 @@ class _Call:
         groups = _private.fallback_groups(self._router, self._request, model) if self._falls_back and self._waits else {}
         # A fallback that is not in the router counts as free.
         waits, levels, everywhere = self._waits and all(groups.values()), [list(by_name)], dict(by_name)
-        for level in (level for group in groups.values() if waits for level in self._hooks._open_levels(group)):
+        for level in (level for group in groups.values() if waits for level in self._deployments.open_levels(group)):
             levels.append([name for name in level if name not in everywhere])
             everywhere |= level
         try:
-            held = _Reservation(everywhere, *self._hooks.pod.reserve_blocking(levels, *self._body(by_name), waits))
+            held = _Reservation(everywhere, *self.pod.reserve_blocking(levels, *self._body(by_name), waits))
         except Denied:
             self._waits &= not waits
             raise
@@ -119,7 +111,7 @@ class _Call:
 
     def end(self, response: Any = None) -> None:
         """Ends the latest attempt. LiteLLM's log events settle a failure and a stream."""
-        held, self.reservation, pod = self.reservation, None, self._hooks.pod
+        held, self.reservation, pod = self.reservation, None, self.pod
         if held is None:
             return
         if not held.is_sent:
@@ -144,14 +136,14 @@ def release(number: int) -> None:
         slot.release()
 
 
-def check(hooks: Hooks, deployment: Mapping[str, Any]) -> None:
+def check(deployments: Deployments, deployment: Mapping[str, Any]) -> None:
     """Reserves at the router's choice. Raises Denied if it is full."""
-    by_name = hooks._usable([deployment])
+    by_name = deployments.usable([deployment])
     if (call := _call.get()) is not None:
         call.check(by_name, str(deployment.get("model_name")))
     elif by_name:
         # The request of any other method is unknown. It is charged afterwards, and rejected once the limit is spent.
-        hooks.pod.room_blocking(list(by_name), "embeddings", json.dumps({"model": "unnamed", "input": "?"}), False)
+        deployments.pod.room_blocking(list(by_name), "embeddings", json.dumps({"model": "unnamed", "input": "?"}), False)
 
 
 def written(event: Mapping[str, Any]) -> int | None:
@@ -165,19 +157,19 @@ def written(event: Mapping[str, Any]) -> int | None:
     return held.number
 
 
-def install(active: Callable[[], Hooks | None]) -> None:
+def install(active: Callable[[], Deployments | None]) -> None:
     """Wraps the methods of all routers. They change nothing while `active` returns no callback."""
     for name in _METHODS:
         if inspect.isfunction(method := getattr(litellm.Router, name, None)):
             setattr(litellm.Router, name, _limited(name, method, active))
 
 
-def _limited(name: str, method: Callable[..., Any], active: Callable[[], Hooks | None]) -> Callable[..., Any]:
+def _limited(name: str, method: Callable[..., Any], active: Callable[[], Deployments | None]) -> Callable[..., Any]:
     @functools.wraps(method)
     def limited(router: Any, *arguments: Any, **keywords: Any) -> Any:
-        if (hooks := active()) is None:
+        if (deployments := active()) is None:
             return method(router, *arguments, **keywords)
-        call = _Call(hooks, router, name, {**dict(zip(("model", _METHODS[name]), arguments)), **keywords})
+        call = _Call(deployments, router, name, {**dict(zip(("model", _METHODS[name]), arguments)), **keywords})
         token, response = _call.set(call), None
         try:
             run = functools.partial(method, router, *arguments, **_private.excluding(keywords, call.excluded()))

@@ -12,15 +12,16 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 from . import _candidates, _private, _request_body
 from ._changes import Changes, changed
 from ._denied import Denied
+from ._deployments import Deployments
 from ._payment import Payment, Stopwatch
-from ._quotum import Body, Pod
+from ._quotum import Body
 
 __all__ = ["Ask", "Journey", "of_routed_call"]
 
@@ -29,14 +30,6 @@ Granted = tuple[Any, ...]
 
 # How many seconds a fallback's reservation is kept. LiteLLM calls no hook if it skips that fallback.
 _KEEP_FOR = 10.0
-
-
-class Hooks(Protocol):
-    pod: Pod
-
-    def _name(self, deployment: Mapping[str, Any]) -> str: ...
-
-    def _open_levels(self, deployments: Sequence[Any]) -> list[dict[str, Any]]: ...
 
 
 class Ask(NamedTuple):
@@ -61,12 +54,12 @@ class _Kept:
 class Journey:
     """The state of one call through all of its attempts."""
 
-    def __init__(self, hooks: Hooks, router: Any, request: Mapping[str, Any], falls_back: bool) -> None:
-        self._hooks, self._router, self._request, self.falls_back = hooks, router, request, falls_back
+    def __init__(self, deployments: Deployments, router: Any, request: Mapping[str, Any], falls_back: bool) -> None:
+        self._deployments, self._router, self._request, self.falls_back = deployments, router, request, falls_back
         self._first = request.get("model")
         # The latest arguments of the deployment filter.
         self.call = _candidates.Call(str(self._first), [], None, {})
-        self.changes = Changes(router, hooks._name)
+        self.changes = Changes(router, deployments.name)
         self._kept: _Kept | None = None
         self.stopwatch = Stopwatch()
         self.bodies = _request_body.Cache()
@@ -79,7 +72,7 @@ class Journey:
     async def has_cooldown(self, apart_from: str) -> bool:
         """Whether LiteLLM is skipping a deployment of the call's model or its fallbacks after a failure."""
         serving = _private.may_serve(self._router, {**self._request, "model": self._first}) if self._router else []
-        others = [str(_candidates.id_of(one)) for one in serving if self._hooks._name(one) != apart_from]
+        others = [str(_candidates.id_of(one)) for one in serving if self._deployments.name(one) != apart_from]
         return bool(others) and await _private.has_cooldown(self._router, others)
 
     def release(self) -> None:
@@ -94,13 +87,13 @@ class Journey:
             return call.deployments
         found = [self.current(one) for one in call.deployments]
         if not any(found):
-            raise changed(self._hooks._name(call.deployments[0]))
+            raise changed(self._deployments.name(call.deployments[0]))
         self.call = replace(call, deployments=[one for one, now in zip(call.deployments, found) if now])
         return [now for now in found if now]
 
     def current(self, deployment: Any) -> Any:
         """Returns a deployment with its current limits, or None if the call can no longer use it."""
-        name = self._hooks._name(deployment)
+        name = self._deployments.name(deployment)
         return self.changes.current(name) if self.changes.is_watched(name) else deployment
 
     async def reserve(self, levels: list[dict[str, Any]], ask: Ask, waits: bool, payment: Payment | None) -> Granted:
@@ -134,7 +127,7 @@ class Journey:
         own = {name for level in levels for name in level}
         everywhere, fallbacks = list(levels), dict[str, tuple[str, Any]]()
         for model, group in groups.items():
-            for level in self._hooks._open_levels(group):
+            for level in self._deployments.open_levels(group):
                 new = {name: one for name, one in level.items() if name not in own and name not in fallbacks}
                 fallbacks |= {name: (model, one) for name, one in new.items()}
                 everywhere.append({name: _candidates.id_of(one) for name, one in new.items()})
@@ -159,7 +152,7 @@ class Journey:
             names = [list(level) for level in levels if level]
             paid = payment.held[0].number if payment is not None and payment.held else None
             waited = (self.stopwatch.waited["deployment"], self.stopwatch.waited["caller"]) if waits else (0.0, 0.0)
-            decision = self._hooks.pod.reserve(names, *ask, waits, paid, is_probe, *waited)
+            decision = self._deployments.pod.reserve(names, *ask, waits, paid, is_probe, *waited)
             if (waits or is_probe) and not decision.done():
                 self.changes.watch(number for level in levels for number in level.values())
             try:
@@ -195,7 +188,7 @@ class Journey:
         if not self.changes.is_watched(name):
             return True
         now = self.changes.current(name)
-        return now is not None and any(self._hooks._open_levels([now]))
+        return now is not None and any(self._deployments.open_levels([now]))
 
     def _keep(self, granted: Granted, ask: Ask) -> None:
         self.release()
@@ -210,7 +203,7 @@ class Journey:
 
     def _discard(self, granted: Granted) -> None:
         if granted:
-            self._hooks.pod.ended(granted[0], "unsent")
+            self._deployments.pod.ended(granted[0], "unsent")
         for slot in granted[3:]:
             slot.release()
 
@@ -223,13 +216,13 @@ def _without(levels: list[dict[str, Any]], name: str) -> list[dict[str, Any]]:
 _latest: contextvars.ContextVar[tuple[Any, Journey] | None] = contextvars.ContextVar("quotum_journey", default=None)
 
 
-def of_routed_call(hooks: Hooks, router: Any, call: _candidates.Call, waits: bool) -> Journey:
+def of_routed_call(deployments: Deployments, router: Any, call: _candidates.Call, waits: bool) -> Journey:
     """Returns the journey of a call that no hook sees before the router does."""
     trace, latest = call.kwargs.get("litellm_trace_id"), _latest.get()
     first, has_failed = _private.history(call.kwargs)
     if has_failed and latest is not None and latest[0] == trace:
         return latest[1]
     request = {**call.kwargs, "model": first if first and has_failed else call.model}
-    journey = Journey(hooks, router, request, waits and _private.falls_back(router, request))
+    journey = Journey(deployments, router, request, waits and _private.falls_back(router, request))
     _latest.set((trace, journey))
     return journey

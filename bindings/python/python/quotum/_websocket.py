@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from . import _refusals, _request_body
+from . import _rejection_headers, _request_body
 from ._denied import Denied
 from ._quotum import Body, Pod
 
@@ -122,7 +122,7 @@ class Socket:
 def rejection(denied: Denied) -> dict[str, str]:
     """Returns the frame that takes the place of a 429."""
     error = {"type": "rate_limit_error", "code": "rate_limit_exceeded", "message": f"quotum: {denied}", "param": None}
-    event = {"type": "error", "status": 429, "error": error, "headers": _refusals.headers_of(denied)}
+    event = {"type": "error", "status": 429, "error": error, "headers": _rejection_headers.headers_of(denied)}
     return {"type": "websocket.send", "text": json.dumps(event)}
 
 

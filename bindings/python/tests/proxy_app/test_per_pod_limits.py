@@ -151,7 +151,7 @@ def test_a_tool_call_counts_as_a_request_without_tokens(callback):
         await callback.async_pre_call_hook(key, None, {"model": "mcp-tool-call", "messages": MESSAGES}, "call_mcp_tool")
 
     # Their reservations together would exceed the token limit.
-    callback._declare([])
+    callback._deployments.declare([])
     until(lambda: callback.pod.seat == "owner")
     for _ in range(10):
         asyncio.run(call())

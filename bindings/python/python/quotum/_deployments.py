@@ -1,0 +1,231 @@
+"""The deployments that LiteLLM's routers have: their names, their limits, and which of them get no requests."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import logging
+import threading
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from . import (
+    _callers,
+    _candidates,
+    _declarations,
+    _middleware,
+    _notices,
+    _parallel,
+    _payment,
+    _private,
+    _reports,
+    _shared_upstreams,
+    _watch,
+)
+from ._candidates import id_of
+from ._denied import Denied
+from ._limits import NO_LIMITS, DeploymentLimits, declaration_of, limits_of, model_list
+from ._quotum import Pod
+
+__all__ = ["Deployments"]
+
+_log = logging.getLogger("quotum")
+
+
+class Deployments:
+    """Keeps the pod's deployments equal to the routers'."""
+
+    def __init__(self, pod: Pod, reporter: _reports.Reporter, parallel: _parallel.ParallelLimits, holds_callers: bool) -> None:
+        self.pod, self._reporter, self._parallel, self._holds_callers = pod, reporter, parallel, holds_callers
+        # The limits of each deployment, as they were last declared.
+        self._limits: dict[str, DeploymentLimits] = {}
+        self._declared = _declarations.Declarations(pod)
+        self.declaring = threading.RLock()
+        self._deletions = _watch.Deletions()
+        self._names: dict[str, str] = {}
+        # The deployments that get no traffic, because they have a limit of 0 or an invalid setting.
+        self.closed: set[str] = set()
+        self.is_declared = False
+
+    def poll(self, joins_empty: bool) -> list[Any]:
+        """Declares the models that have changed, and returns all deployments."""
+        with self.declaring:
+            deployments = model_list()
+            self._parallel.refresh()
+            limits = {self.name(one): limits_of(one, self._parallel) for one in deployments}
+            deleted = self._deletions.after_poll(limits)
+            for name in deleted:
+                self._declared.remove(name)
+                self._limits.pop(name, None)
+            if (
+                deleted
+                or (joins_empty and not self.is_declared)
+                or any(self._limits.get(name) != limits[name] for name in limits)
+            ):
+                self.declare(deployments)
+        return deployments
+
+    def limits(self, name: str) -> DeploymentLimits:
+        return self._limits.get(name, NO_LIMITS)
+
+    def name_of_id(self, number: Any) -> str:
+        """Returns the name of the deployment with this id of LiteLLM's, or an empty one if it is unknown."""
+        return self._names.get(str(number), "")
+
+    def declare(self, deployments: Iterable[Mapping[str, Any]]) -> None:
+        """Tells the pod which deployments there are, with limits in LiteLLM's three places."""
+        with self.declaring:
+            self._declare_locked(deployments)
+
+    def _declare_locked(self, deployments: Iterable[Mapping[str, Any]]) -> None:
+        # Of two with one name, the later is the one that a request is about.
+        deployments = list(deployments)
+        by_name = {self.name(deployment): deployment for deployment in deployments}
+        # The earlier is the one in the config. A request's copy of a wildcard has the model that its client wrote.
+        self._reporter.models = self._reporter.models | {
+            self.name(one): str(one.get("model_name")) for one in reversed(deployments)
+        }
+        # The server may have started after this module was imported.
+        _private.install_middleware(_middleware.Middleware)
+        _notices.check_budgets(by_name.values(), _private.has_provider_budgets())
+        self._parallel.load(by_name.values())
+        limits = {name: limits_of(deployment, self._parallel) for name, deployment in by_name.items()}
+        for name, its in limits.items():
+            if (
+                its.terms
+                and not _payment.applies_without_limits(its.terms)
+                and not its.is_limited()
+                and self._limits.get(name) != its
+            ):
+                model = by_name[name].get("model_name")
+                _log.warning(
+                    "A deployment of %s has model_info.quotum but no limit, so it has no effect apart from its waits and "
+                    "its callers' reservations. Set tpm, rpm or max_parallel_requests.",
+                    model,
+                )
+            if not its.is_limited():
+                self._declared.remove(name)
+        paused = {name for name in limits if limits[name].is_paused()}
+        models = {
+            name: one.get("model_name") for name, one in by_name.items() if limits[name].is_limited() and name not in paused
+        }
+        classes = {"priorities": _callers.priorities()} if self._holds_callers else {}
+        hints = _shared_upstreams.hints({name: by_name[name] for name in models})
+        self._declared.hints |= {name: hints.get(name) for name in models}
+        self._declared.update(
+            models,
+            lambda name: (
+                declaration_of(name, by_name[name], limits[name]) | classes | {"model_name": self._reporter.models[name]}
+            ),
+        )
+        for hint in hints.values():
+            _notices.hint(hint["why"], hint["resolve"])
+        for name in sorted(paused - self._reporter.blocked):
+            _log.warning(
+                "The deployment %r of the model %r has a limit of 0, so quotum %s it no requests.",
+                name,
+                by_name[name].get("model_name"),
+                "would send" if self.pod.is_dry_run else "sends",
+            )
+        self._reporter.blocked = (self._reporter.blocked - limits.keys()) | paused | self._declared.problems.keys()
+        self.closed = set() if self.pod.is_dry_run else self._reporter.blocked
+        self._limits.update(limits)
+        self.is_declared = True
+
+    def limited(self, deployments: Iterable[Mapping[str, Any]]) -> list[str]:
+        """Returns the names of those that have limits, once the pod knows all of them as they are."""
+        names = []
+        self._parallel.refresh()
+        for deployment in deployments:
+            name = self.name(deployment)
+            limits = limits_of(deployment, self._parallel)
+            if self._limits.get(name) != limits:
+                self.declare([*model_list(), deployment])
+                limits = self._limits[name]
+            if limits.is_limited():
+                names.append(name)
+        return names
+
+    def usable(self, deployments: Sequence[Any]) -> dict[str, Any]:
+        """Returns the deployments of a synchronous call by name, or nothing if none has limits."""
+        if not (limited := self.limited(deployments)):
+            return {}
+        usable = {name: one for one in deployments if (name := self.name(one)) not in self.closed}
+        if not usable:
+            raise self.why_closed(limited[0])
+        return usable
+
+    def open_levels(self, deployments: Sequence[Any]) -> list[dict[str, Any]]:
+        """Returns deployments by name in the order in which they are asked, without the closed ones."""
+        self.limited(deployments)
+        return [
+            {name: one for one in level if (name := self.name(one)) not in self.closed}
+            for level in _candidates.levels(deployments, {})
+        ]
+
+    def name(self, deployment: Mapping[str, Any]) -> str:
+        """Returns the name that all pods have for a deployment.
+
+        An id that LiteLLM made is a hash of everything, keys and all: it may differ between pods.
+        """
+        about = deployment.get("model_info") or {}
+        number = str(about.get("original_model_id") or about.get("id") or "")
+        name = self._names.get(number)
+        if name is not None:
+            return name
+        with self.declaring:
+            return self._names.get(number) or self._new_name(number, deployment)
+
+    def _new_name(self, number: str, deployment: Mapping[str, Any]) -> str:
+        name = number
+        if not number or (len(number) == 64 and all(digit in "0123456789abcdef" for digit in number)):
+            params = deployment.get("litellm_params") or {}
+            base = str(params.get("api_base") or params.get("base_url") or "").split("?")[0]
+            model = str(deployment.get("model_name"))
+            parts = "\0".join((model, str(params.get("model")), base))
+            name = first = f"{model}-{hashlib.sha256(parts.encode()).hexdigest()[:16]}"
+            # Those that differ in nothing but their key are told apart by their order.
+            taken = set(self._names.values())
+            if name in taken and number in (listed := {id_of(one) for one in model_list()}):
+                # A changed limit changes the generated id, and must not change the name.
+                taken = {known for other, known in self._names.items() if other in listed}
+            for more in range(2, len(taken) + 3):
+                if name not in taken:
+                    break
+                name = f"{first}-{more}"
+        self._names[number] = name
+        return name
+
+    def declarations_of(self, router: Any, model: str) -> list[Mapping[str, Any]]:
+        group = _private.may_serve(router, {"model": model, "disable_fallbacks": True}) if router is not None else []
+        return [found for one in group if (found := self._declared.valid.get(self.name(one)))]
+
+    def has_slots(self, names: Iterable[str]) -> bool:
+        return any(self.limits(name).slots is not None for name in names)
+
+    def learns(self, name: str) -> bool:
+        """Whether the deployment names its provider."""
+        terms = self.limits(name).terms
+        return isinstance(terms, Mapping) and bool(terms.get("provider"))
+
+    def unfiltered(self, number: str, kwargs: Mapping[str, Any]) -> str | None:
+        """Returns the name of a deployment that a request names by its id, once the pod knows it; None if it
+        has no limits.
+        """
+        router = _private.router()
+        deployment = _private.deployment(router, number) if router is not None else None
+        if deployment is None:
+            # The router has it no more, or never had: what the call itself carries counts.
+            deployment = {"model_name": kwargs.get("model"), "litellm_params": kwargs, "model_info": kwargs["model_info"]}
+            if not limits_of(deployment, self._parallel).is_limited():
+                return None
+        return self.name(deployment) if self.limited([deployment]) else None
+
+    def why_closed(self, name: str) -> Denied:
+        if (problem := self._declared.problems.get(name)) and not self.limits(name).is_paused():
+            return Denied(f"the limits cannot be checked: {problem}", deployment=name, reason="unreachable", retry_after=1.0)
+        return Denied(
+            f"deployment {json.dumps(name)} has a limit of 0. Raise it to send requests there.",
+            deployment=name,
+            reason="too_large",
+        )
