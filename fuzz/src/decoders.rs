@@ -276,9 +276,9 @@ impl StateStore for NullStore {
 /// limit.
 pub fn state(bytes: &[u8]) {
     const LIMIT: u64 = 9_000;
-    let saved = Saved::read(bytes, [7; 16]);
     let builder = Limiter::builder().deployment("gpt", [Quota::tokens(LIMIT).per_minute()]).clock(FixedClock).seed(1);
     let limiter = builder.build().expect("a valid configuration");
+    let saved = Saved::recover(bytes, [7; 16], limiter.now());
     limiter.with_ledger(|ledger, now| ledger.keep(saved, [7; 16], Box::new(NullStore), now));
     let handle = limiter.handle("gpt").expect("configured above");
     let mut taken = 0;

@@ -128,6 +128,17 @@ pub(crate) enum Outage {
     AddPreset,
     /// The machines reboot while no pod runs.
     Reboot,
+    /// The disk at an address is full until [`Outage::ClearDisks`].
+    FillDisk {
+        slot: usize,
+        full_disk: FullDisk,
+    },
+    ClearDisks,
+    /// Damages the state file of a pod that does not run.
+    DamageFile {
+        slot: usize,
+        damage: Damage,
+    },
     AwaitExits,
     /// Waits until no event explains a rejection.
     AwaitCalm,
@@ -140,6 +151,24 @@ pub(crate) enum Outage {
     /// Ends the light traffic, and takes all slots.
     TakeSlots,
     End,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FullDisk {
+    /// The file cannot grow.
+    RejectsAppends,
+    /// Nothing can be overwritten either, as on a file system that copies on write.
+    RejectsWrites,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Damage {
+    /// One bit of the header changes.
+    Header,
+    /// One bit of another record changes.
+    Record,
+    /// The file is emptied.
+    Everything,
 }
 
 #[derive(Clone, Copy, Debug)]

@@ -24,7 +24,8 @@ pub(crate) fn log_note(note: &Note, now: Timestamp) {
             info!(event, replica, "joined the cluster; this pod gets a share of every window that starts {when}");
         }
         Note::Roster(RosterNote::Gone { .. } | RosterNote::ClockRight | RosterNote::Restored { .. })
-        | Note::QuotaTakenOver { .. } => {
+        | Note::QuotaTakenOver { .. }
+        | Note::StateSaved => {
             info!(event, replica, "{note}");
         }
         _ => warn!(event, replica, "{note}"),
@@ -50,8 +51,9 @@ fn name(note: &Note) -> &'static str {
         Note::Mismatch { .. } => "limit_mismatch",
         Note::WindowClosed { .. } => "window_closed",
         Note::QuotaUnusable { .. } => "quota_unusable",
-        Note::StateLost => "state_lost",
-        Note::StateDamaged => "state_damaged",
+        Note::StateFailing { .. } => "state_lost",
+        Note::StateSaved => "state_saved",
+        Note::StateDamaged | Note::UsageLost => "state_damaged",
         Note::CallersRecounted { .. } | Note::WindowMoved { .. } => "callers_recounted",
         Note::Uncovered { .. } => "uncovered",
     }

@@ -1,7 +1,7 @@
 //! A usage log in memory, for the simulator. The real one has threads, so it is not deterministic.
 
 use super::Ledger;
-use crate::protocols::long_windows::Record;
+use crate::protocols::long_windows::{LogState, Record};
 use crate::quota::Timestamp;
 
 /// The rows that a pod has written, in order.
@@ -20,6 +20,7 @@ impl MemoryLog {
             ledger.usage.restore(*record, now);
         }
         ledger.usage.enable_log();
+        ledger.usage.trust_log(LogState::Whole, now);
     }
 
     /// Appends the changed rows that requests depend on, and up to `max` others.

@@ -2,13 +2,13 @@
 //!
 //! This module opens, locks and writes the file. The ledger defines its contents.
 //!
-//! Invariants: only one process has the file at a time, and after a failed write none of its contents are read again.
+//! Invariant: only one process has the file at a time.
 //!
 //! Writes are not synced to disk. They survive a killed process but not a machine failure, so a file from before the
 //! last boot gives no rights. Only its records of the fleet's usage are read.
 //!
-//! A new file is renamed into place only after its first record is written. An empty or unreadable file that was
-//! modified since boot is therefore corrupt, and may have recorded shares of any current window.
+//! A new file is renamed into place only after its first record is written. An empty file is therefore damaged,
+//! unless a power failure can have emptied it.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{ErrorKind, Read};
@@ -27,13 +27,19 @@ const NEW_NAME: &str = "quotum.state.new";
 
 /// The open file, locked until the process ends.
 #[derive(Debug)]
-pub(super) struct StateFile(File);
+pub(super) struct StateFile {
+    file: File,
+    /// Why the latest failed write has failed.
+    error: String,
+}
 
 /// A state file that was just opened, with the state that it held and the current boot id.
 pub(super) struct Opened {
     pub(super) file: StateFile,
     pub(super) saved: Option<Saved>,
     pub(super) boot: Boot,
+    /// Whether the machine may have lost power since the file was written.
+    pub(super) is_rebooted: bool,
 }
 
 impl StateFile {
@@ -53,18 +59,17 @@ impl StateFile {
 
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes).map_err(io_error)?;
-        // A readable file without a result is from another boot. A corrupt file from this boot is not ignored, because
-        // it may have recorded shares of the current windows.
-        let saved = Saved::read(&bytes, boot).or_else(|| {
-            let is_corrupt = !is_new && !Saved::is_readable(&bytes) && !predates_boot(&file);
-            if is_corrupt { Some(Saved::unreadable(now)) } else { Saved::of_other_boot(&bytes, None) }
-        });
-        Ok(Opened { file: Self(file), saved, boot })
+        let is_unwritten = is_new || (predates_boot(&file) && bytes.iter().all(|byte| *byte == 0));
+        let saved = if is_unwritten { None } else { Saved::recover(&bytes, boot, now) };
+
+        // A file from another boot gives no result if it has no usage.
+        let is_rebooted = !is_new && saved.as_ref().is_none_or(|saved| saved.is_of_other_boot);
+        Ok(Opened { file: Self { file, error: String::new() }, saved, boot, is_rebooted })
     }
 
-    /// Returns a second handle, which keeps `folder` locked even if this one is dropped after a failed write.
+    /// Returns a second handle, which keeps `folder` locked after the ledger has dropped this one.
     pub(super) fn share_lock(&self, folder: &Path) -> Result<File, BuildError> {
-        self.0
+        self.file
             .try_clone()
             .map_err(|error| BuildError::State { folder: folder.display().to_string(), why: error.to_string() })
     }
@@ -105,11 +110,20 @@ fn predates_boot(file: &File) -> bool {
 
 impl StateStore for StateFile {
     fn write(&mut self, index: usize, part: &[u8; PART]) -> bool {
-        let is_written = self.0.write_all_at(part, (index * PART) as u64).is_ok();
-        if !is_written {
-            // The old record would overstate the remaining quota, so truncate the file. That works even on a full disk.
-            let _ = self.0.set_len(0);
+        self.file.write_all_at(part, (index * PART) as u64).map_err(|error| self.error = error.to_string()).is_ok()
+    }
+
+    fn set_outdated(&mut self, is_outdated: bool) {
+        if let Ok(length) = self.file.metadata().map(|found| found.len()) {
+            let wanted = length - length % PART as u64 + u64::from(is_outdated);
+            // If the length cannot be changed either, nothing in the directory can.
+            if wanted != length {
+                let _ = self.file.set_len(wanted);
+            }
         }
-        is_written
+    }
+
+    fn error(&self) -> String {
+        self.error.clone()
     }
 }

@@ -74,8 +74,14 @@ pub enum Note {
         /// The peer's quota.
         theirs: Quota,
     },
-    /// The state file cannot be written, so a restarted process cannot resume the current windows.
-    StateLost,
+    /// The state file cannot be written, so it lacks recent changes.
+    #[non_exhaustive]
+    StateFailing {
+        /// The cause.
+        error: String,
+    },
+    /// The state file has all changes again.
+    StateSaved,
     /// Responses used more than they reserved, and no replica had quota left to cover the excess.
     Uncovered {
         /// The limit's name.
@@ -87,9 +93,11 @@ pub enum Note {
         /// The window in which usage exceeded the limit.
         window: Window,
     },
-    /// The state file was damaged. This replica takes no share of started windows that are missing from the file,
-    /// because the previous process may have spent it.
+    /// The state file was damaged or outdated. This replica takes no share of started windows that are missing from the
+    /// file, because the previous process may have spent it.
     StateDamaged,
+    /// The state file was so damaged that some of the fleet's usage may be missing from it.
+    UsageLost,
     /// The fleet has started without any stored usage, so all per-caller windows longer than a minute count from zero.
     /// The fields describe one of them.
     #[non_exhaustive]
@@ -141,14 +149,19 @@ impl fmt::Display for Note {
             Self::WindowClosed { problem } => write!(f, "{}. To open it now, {}", problem.why, problem.resolve),
             Self::QuotaUnusable { problem } => write!(f, "{}. To fix: {}", problem.why, problem.resolve),
             Self::QuotaTakenOver { takeover } => write!(f, "{}; {}", takeover.why, takeover.resolve),
-            Self::StateLost => f.write_str(
-                "the state file could not be written. If this pod restarts, it loses its unused quota for the \
-                 current windows. Check whether the state directory is full",
+            Self::StateFailing { error } => write!(
+                f,
+                "quotum.state cannot be written: {error}. Limits are still enforced, but recent usage is lost if all \
+                 pods stop. Check whether the state directory is full. Writing resumes by itself"
             ),
+            Self::StateSaved => f.write_str("quotum.state is up to date again"),
             Self::StateDamaged => f.write_str(
-                "the state file is damaged or has an unknown version, so this pod takes no new share of windows \
-                 that have already started. Wait for the next windows, or delete quotum.state and restart to \
-                 reset their usage to zero",
+                "quotum.state is damaged or outdated. The usage in it still counts, and the pods take over what is left \
+                 of the running windows. With lost_pods: keep, this pod's part of them can stay unused instead",
+            ),
+            Self::UsageLost => f.write_str(
+                "quotum.state is damaged, and some of its usage is lost. Unless another pod has that usage, the running \
+                 windows of over a minute that the file lacks stay closed. quotum status then says how to open them",
             ),
             Self::CallersRecounted { .. } => f.write_str(
                 "no pod has any stored usage, so every budget and per-caller window longer than a minute counts from \

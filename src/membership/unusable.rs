@@ -38,6 +38,8 @@ pub(crate) enum Reason {
     UnknownUsage,
     /// A takeover leaves the window alone, because a pod has run in it without storing its usage.
     Unrecorded,
+    /// A takeover leaves the window alone, because the record of its usage is lost.
+    UsageLost,
     SumMode,
 }
 
@@ -97,6 +99,13 @@ impl Reason {
                     .into(),
                 "later windows need no action once all pods take over. To count from zero now, stop all pods, \
                  delete quotum.state from any state directory, and start them again",
+            ),
+            Self::UsageLost => (
+                "A pod's quotum.state was damaged, or a pod ended before it passed its usage on. No other pod has this \
+                 window's usage, so the pods take nothing over"
+                    .into(),
+                "later windows need no action. To count from zero now, stop all pods, delete quotum.state from every \
+                 state directory, and start them again",
             ),
             Self::SumMode => ("In sum mode, a window keeps its amount".into(), "use the mode strict or elastic"),
         };

@@ -242,6 +242,8 @@ pub enum Obstacle {
     NoShare,
     /// This replica deleted the window's usage while its clock was ahead. It needs a restart.
     ClockJumped,
+    /// A damaged usage log has lost usage of this window, and no peer has it.
+    UsageLost,
 }
 
 impl fmt::Display for Obstacle {
@@ -255,6 +257,9 @@ impl fmt::Display for Obstacle {
             Self::TooManyCallers => "this pod has reached the maximum number of callers for this window",
             Self::NoShare => {
                 "this pod gets no share while another pod is not responding, and no reachable pod has any left"
+            }
+            Self::UsageLost => {
+                "the stored usage of this window is damaged, so it stays closed until an operator opens it"
             }
             Self::ClockJumped => {
                 "this pod's clock has jumped forward and back, so it needs a restart to know the usage"

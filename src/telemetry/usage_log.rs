@@ -13,7 +13,7 @@ pub(super) fn register(registry: &mut Registry, status: &UsageLogStatus) {
 
     let failing: Gauge = Gauge::default();
     failing.set(status.failing.is_some().into());
-    registry.register("usage_log_failing", "1 while usage cannot be saved to usage.log", failing);
+    registry.register("usage_log_failing", "1 while usage.log or quotum.state cannot be written", failing);
 
     let damaged: Counter = Counter::default();
     damaged.inc_by(status.damaged_blocks);

@@ -42,6 +42,31 @@ fn queued_request_is_served_with_rights_from_a_peer() {
 }
 
 #[test]
+fn request_without_a_fallback_outlasts_a_stall_of_peers_that_have_plenty() {
+    let mut fleet = Fleet::new(Quota::tokens(LIMIT).per_minute(), START + 1_000);
+    fleet.policy.wait = Duration::from_secs(5);
+    for slot in 0..3 {
+        fleet.start(slot, Directory::Static, Default::default());
+        fleet.list(slot, &[0, 1, 2].map(crate::fleet::address));
+    }
+    fleet.run_until(START + MINUTE + 5_000);
+    let wakes = Arc::new(WakeCount::default());
+    let handle = fleet.pods[0].handle.clone();
+    handle.try_acquire(tokens(handle.standings()[0].spendable)).unwrap().start();
+
+    let mut waiting = handle.acquire(tokens(100)).wait_for_refunds();
+    assert!(poll(&mut waiting, &wakes).is_pending());
+    for _ in 0..5 {
+        fleet.collect();
+        fleet.pass(100);
+        fleet.pods[0].limiter.with_ledger(|ledger, now| ledger.handle_timeout(now));
+        assert!(poll(&mut waiting, &wakes).is_pending());
+    }
+    fleet.run(5);
+    assert!(matches!(poll(&mut waiting, &wakes), Poll::Ready(Ok(_))));
+}
+
+#[test]
 fn a_refund_wakes_the_head_of_the_queue() {
     let fleet = warm();
     let handle = fleet.pods[0].handle.clone();

@@ -101,7 +101,7 @@ fn one_pods_file_restores_the_fleet() {
 }
 
 #[test]
-fn damage_and_a_newer_version_appear_in_the_log_the_status_and_the_metrics() {
+fn damage_appears_in_the_log_the_status_and_the_metrics_and_a_newer_version_stops_the_start() {
     let folder = Folder::new();
     let mut fleet = start(&folder, 1);
     let shown = |fleet: &Fleet| fleet.pods[0].printed_status();
@@ -117,10 +117,10 @@ fn damage_and_a_newer_version_appear_in_the_log_the_status_and_the_metrics() {
     assert_eq!(fleet.pods[0].metric("quotum_usage_log_damaged_blocks_total"), 1.0);
     assert_eq!(fleet.pods[0].metric("quotum_usage_log_failing"), 0.0);
 
-    restart(&mut fleet, "TERM", |fleet| fs::write(log_path(fleet, 0), b"QUOTUMUL\x07\x00").unwrap());
-    assert_eq!(left(&fleet), [REQUESTS; 2]);
-    assert!(fleet.log(0).contains("usage_log_unusable") && shown(&fleet).contains("version 7"));
-    assert_eq!(fleet.pods[0].metric("quotum_usage_log_failing"), 1.0);
+    fleet.pods[0].signal("TERM");
+    fleet.pods[0].wait_for_exit();
+    fs::write(log_path(&fleet, 0), b"QUOTUMUL\x07\x00").unwrap();
+    assert!(fleet.run(0).is_err() && fleet.log(0).contains("version 7"), "{}", fleet.log(0));
     assert_eq!(fs::read(log_path(&fleet, 0)).unwrap(), b"QUOTUMUL\x07\x00");
 }
 

@@ -11,7 +11,7 @@ use quotum::{Preset, Quota};
 
 use super::{SECOND, base_plan};
 use crate::Micros;
-use crate::life::{Action, Edit, EditKind, Life, Outage, Outages};
+use crate::life::{Action, Damage, Edit, EditKind, FullDisk, Life, Outage, Outages};
 use crate::lost_pods::{RemoteName, Sites};
 use crate::requirements::{Judged, Requires};
 use crate::rng::Rng;
@@ -52,6 +52,8 @@ const SOMETIMES: &[(&str, f64)] = &[
     ("quota was taken over", 0.7),
     ("a limit was used up", 0.7),
     ("all pods restarted with state", 0.1),
+    ("a disk was full", 0.05),
+    ("a state file was damaged", 0.05),
     ("two pods took over from each other", 0.005),
 ];
 
@@ -73,6 +75,8 @@ struct Additions {
     has_long_responses: bool,
     reboots: bool,
     adds_preset: bool,
+    /// With state directories, disks fill up or files are damaged, and something else fails meanwhile.
+    has_disk_faults: bool,
 }
 
 impl Additions {
@@ -86,6 +90,7 @@ impl Additions {
             has_long_responses: rng.chance(0.3),
             reboots: rng.chance(0.5),
             adds_preset: rng.chance(0.4),
+            has_disk_faults: rng.chance(0.6),
         }
     }
 }
@@ -136,7 +141,7 @@ fn draw(seed: u64, preset: Preset, additions: Additions) -> Plan {
     }
 
     let mut draft = Draft {
-        additions,
+        additions: Additions { has_disk_faults: additions.has_disk_faults && plan.persists_state, ..additions },
         is_whole_limit,
         rng,
         actions: VecDeque::new(),
@@ -217,6 +222,10 @@ impl Draft {
             }
             self.send_traffic();
         }
+        if self.additions.has_disk_faults {
+            self.fail_disks();
+            self.send_traffic();
+        }
         if self.running.len() > 1 && self.rng.chance(0.4) {
             self.lose_pod();
         }
@@ -294,6 +303,48 @@ impl Draft {
             4 | 5 if has_peers => self.isolate(Outage::Cut { slot }, lasts),
             _ => self.crash_repeatedly(slot),
         }
+    }
+
+    /// One disk fails, or all of them.
+    fn fail_disks(&mut self) {
+        let one = self.rng.pick(&self.running);
+        let slots = if self.rng.chance(0.6) { self.running.clone() } else { vec![one] };
+        if self.rng.chance(0.5) { self.fill_disks(&slots) } else { self.damage_files(&slots) }
+    }
+
+    /// Something else may fail while the disks are full. Afterwards all pods restart from their files.
+    fn fill_disks(&mut self, slots: &[usize]) {
+        let full_disk = self.rng.pick(&[FullDisk::RejectsAppends, FullDisk::RejectsWrites]);
+        for &slot in slots {
+            self.push(Outage::FillDisk { slot, full_disk });
+        }
+        self.send_traffic();
+        if self.rng.chance(0.6) {
+            self.fail();
+            self.send_traffic();
+        }
+
+        self.push(Outage::ClearDisks);
+        self.wait(0, 5);
+        self.restart_all(|slot| Action::Outage(Outage::Crash(slot)));
+    }
+
+    /// The other pods keep running, or crash too.
+    fn damage_files(&mut self, slots: &[usize]) {
+        let damage = self.rng.pick(&[Damage::Header, Damage::Record, Damage::Everything]);
+        let crashed = if self.rng.chance(0.5) { self.running.clone() } else { slots.to_vec() };
+        for &slot in &crashed {
+            self.push(Outage::Crash(slot));
+        }
+        for &slot in slots {
+            self.push(Outage::DamageFile { slot, damage });
+        }
+
+        self.wait(0, 3);
+        for &slot in &crashed {
+            self.push(Outage::Start(slot));
+        }
+        self.actions.push_back(Action::AwaitReady);
     }
 
     fn isolate(&mut self, outage: Outage, lasts: Micros) {

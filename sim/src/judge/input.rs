@@ -32,6 +32,19 @@ pub(crate) struct Pod {
     pub(crate) address: usize,
     pub(crate) runs: Range<Time>,
     pub(crate) has_crashed: bool,
+    pub(crate) file: File,
+}
+
+/// What a pod has left in its state file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum File {
+    Whole,
+    /// Its disk was full from this time until its end.
+    Outdated {
+        since: Time,
+    },
+    /// Some records were lost after its end.
+    Damaged,
 }
 
 /// A time in which some addresses could not reach the others, or were stalled. Cuts do not overlap each other.

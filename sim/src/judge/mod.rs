@@ -8,7 +8,7 @@ mod input;
 use std::ops::Range;
 
 use self::input::Time;
-pub(crate) use self::input::{Cut, Fleet, Limit, Pod, Request, Shape};
+pub(crate) use self::input::{Cut, File, Fleet, Limit, Pod, Request, Shape};
 
 /// For this long after a cut has ended, its doubled quota may still be spent.
 const RETURN: Time = 5_000_000;
@@ -53,6 +53,35 @@ impl Fleet {
         pod.has_crashed || self.cuts.iter().any(|cut| cut.lasts.contains(&pod.runs.end))
     }
 
+    /// Returns the pod whose state directory a pod has started with.
+    fn previous(&self, pod: usize) -> Option<usize> {
+        (0..pod).rfind(|other| self.pods[*other].address == self.pods[pod].address)
+    }
+
+    /// Returns what was in the state file with which a pod started, if it had one.
+    fn first_file(&self, pod: usize) -> Option<File> {
+        self.previous(pod).map(|previous| self.pods[previous].file)
+    }
+
+    /// Returns whether a pod has met one that knows the usage from before its start, by the time `until`.
+    fn finds_usage(&self, pod: usize, until: Time) -> bool {
+        let runs = &self.pods[pod].runs;
+        let knows = |other: usize| {
+            self.pods[other].runs.start + self.recovery < runs.start || self.first_file(other) == Some(File::Whole)
+        };
+        let meets = |other: usize, at: Time| other != pod && self.is_cut_off(other, at) == self.is_cut_off(pod, at);
+
+        let mut times = self.events().into_iter().filter(|at| runs.contains(at) && *at <= until);
+        times.any(|at| self.running(at).any(|other| meets(other, at) && knows(other)))
+    }
+
+    /// Returns whether the long windows that run at `start` may be closed at `now`, because their usage is lost.
+    fn has_lost_usage(&self, start: Time, now: Time) -> bool {
+        let started_since = (0..self.pods.len()).filter(|pod| (start..=now).contains(&self.pods[*pod].runs.start));
+        let mut impaired = started_since.filter(|pod| self.first_file(*pod).is_some_and(|file| file != File::Whole));
+        impaired.any(|pod| !self.finds_usage(pod, now))
+    }
+
     fn events(&self) -> Vec<Time> {
         let periods = self.pods.iter().map(|pod| &pod.runs).chain(self.cuts.iter().map(|cut| &cut.lasts));
         let mut events = Vec::from_iter(periods.flat_map(|it| [it.start, it.end]).chain(self.actions.clone()));
@@ -73,12 +102,17 @@ impl Fleet {
             let until = period[1];
             let running = Vec::from_iter(self.running(since));
             for &pod in running.iter().filter(|pod| self.pods[**pod].runs.start == since) {
-                let previous = (0..pod).rfind(|other| self.pods[*other].address == self.pods[pod].address);
                 if self.has_state
                     && is_stored
-                    && let Some(previous) = previous
+                    && let Some(previous) = self.previous(pod)
                 {
-                    heard[pod] = heard[previous].clone();
+                    let stored_until = match self.pods[previous].file {
+                        File::Outdated { since } => since - limit.report_time,
+                        // A long window whose usage no peer has stays closed, so nothing of it is forgotten.
+                        File::Damaged if limit.length() <= MINUTE || self.finds_usage(pod, Time::MAX) => 0,
+                        File::Damaged | File::Whole => Time::MAX,
+                    };
+                    heard[pod] = heard[previous].iter().map(|until| stored_until.min(*until)).collect();
                 }
             }
 
@@ -261,6 +295,10 @@ impl Fleet {
         let owners = self.running(now).filter(is_reachable).filter(has_met_all).count();
 
         let start = self.span_start(limit, request);
+        if limit.length() > MINUTE && !limit.is_callers && self.has_lost_usage(start, now) {
+            return None;
+        }
+
         let has_lenders = !limit.replacing.contains(&self.pods[request.pod].runs.start) || now >= limit.replacing.end;
         let may_take_over = 2 * reachable > members || (members == 2 && owners == 1);
         if may_take_over && has_lenders && self.whole_limit_from.is_some_and(|from| from <= start) {

@@ -94,6 +94,10 @@ pub(super) struct Contents {
     pub(super) records: u64,
     /// The number of blocks with damage. An unfinished write at the end of the file is not damage.
     pub(super) damaged_blocks: u64,
+    /// Whether some of that damage is outside the header.
+    pub(super) lacks_records: bool,
+    /// Whether some of those records were not replaced by zeros, which a power failure can leave.
+    pub(super) is_corrupt: bool,
     /// The offset at which to append. Anything after it is an unfinished write.
     pub(super) end: u64,
 }
@@ -133,7 +137,11 @@ pub(super) fn read(mut file: impl Read, mut restore: impl FnMut(Record)) -> io::
         }
 
         // After the last intact record, only padding or a record cut short by the end of the file is expected.
-        is_damaged |= !is_padding(rest) && !is_unfinished(rest, block.len());
+        let lacks_records = !is_padding(rest) && !is_unfinished(rest, block.len());
+        contents.lacks_records |= lacks_records;
+        // The zeros can begin inside a record.
+        contents.is_corrupt |= lacks_records && !rest.ends_with(&[0; CHECKSUM_BYTES]);
+        is_damaged |= lacks_records;
         contents.damaged_blocks += u64::from(is_damaged);
         // A reader skips the rest of a damaged block, so new records must start in the next one.
         let kept_bytes = if is_damaged { BLOCK_BYTES } else { block.len() - rest.len() };

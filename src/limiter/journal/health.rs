@@ -16,7 +16,7 @@ pub struct UsageLogStatus {
     pub bytes: u64,
     /// The number of blocks that were damaged at startup, or missing from the end.
     pub damaged_blocks: u64,
-    /// Set while usage is not being saved, with the cause and the action.
+    /// Set while `usage.log` or `quotum.state` cannot be written, with the cause and the action.
     pub failing: Option<String>,
 }
 
@@ -59,21 +59,12 @@ impl Health {
                 event = "usage_log_damaged",
                 damaged_blocks,
                 "{} is damaged or truncated. The intact records were restored, and peers supply the rest if they have \
-                 it. Otherwise some callers can use part of their limits again. Check the disk, unless you restored a \
-                 backup without deleting usage.seal",
+                 it. If budgets stay closed, quotum status says how to open them. Check the disk, unless you restored \
+                 a backup without deleting usage.seal",
                 path.display()
             );
         }
         Self { path: path.to_owned(), bytes, damaged_blocks, ..Self::default() }
-    }
-
-    /// Reports that the file is left untouched, so that this process runs without a log.
-    pub(super) fn disabled(path: &Path, why: &str, action: &str) -> Self {
-        let message =
-            format!("{} {why}. It is left untouched, and this pod does not save usage. {action}", path.display());
-        #[cfg(feature = "cluster")]
-        tracing::error!(event = "usage_log_unusable", "{message}");
-        Self { failure: Some(message), is_failure_logged: true, ..Self::default() }
     }
 
     pub(super) fn fail(&mut self, error: impl Display) {

@@ -16,7 +16,7 @@ mod tests;
 mod writer;
 
 use std::fs::{self, File};
-use std::path::Path;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::task::Wake;
 use std::time::Instant;
@@ -28,8 +28,20 @@ use self::retention::TrustedTime;
 use self::seal::Seal;
 use self::writer::lock;
 pub(super) use self::writer::{Rows, Writer};
-use crate::protocols::long_windows::LongWindowState;
+use super::error::BuildError;
+use crate::protocols::long_windows::{LogState, LongWindowState};
 use crate::quota::Timestamp;
+
+/// The last resort for a log that cannot be used.
+const DISCARD: &str = "move the file away while another pod runs, which then supplies the usage";
+
+/// A state directory that this process has locked.
+pub(super) struct Locked {
+    pub(super) folder: PathBuf,
+    pub(super) lock: File,
+    /// Whether the machine may have lost power since the directory was written.
+    pub(super) is_rebooted: bool,
+}
 
 /// The open log. Dropping it writes and syncs the remaining rows.
 pub(super) struct Journal {
@@ -42,16 +54,18 @@ pub(super) struct Journal {
 
 impl Journal {
     /// Restores the rows in `folder` to `usage`, and has its later changes written there. The writer reaches `usage`
-    /// through `rows`. A file that cannot be used is reported, and is not an error.
+    /// through `rows`.
+    ///
+    /// # Errors
+    /// If the file cannot be read or is of a newer version, because its usage would count from zero.
     pub(super) fn open(
-        folder: &Path,
-        folder_lock: File,
+        Locked { folder, lock: folder_lock, is_rebooted }: Locked,
         usage: &mut LongWindowState,
         rows: Box<dyn Rows>,
         now: Timestamp,
-    ) -> Self {
+    ) -> Result<Self, BuildError> {
         // The process may change its working directory later.
-        let folder = std::path::absolute(folder).unwrap_or_else(|_| folder.to_owned());
+        let folder = std::path::absolute(&folder).unwrap_or(folder);
         let path = folder.join(NAME);
 
         // The seal is a second file. It records the log's identity after the last write, and the pod's share of the
@@ -84,39 +98,45 @@ impl Journal {
         // A log that is shorter than its seal records was truncated, which counts as damage.
         let missing = seal.zip(found).map_or(0, |(seal, log)| seal.log_bytes.saturating_sub(log.len()));
         let has_file = matches!(read, Ok(Some(_)));
-        let (file, health) = match read.map(Option::unwrap_or_default) {
-            Err(error) => {
-                let why = format!("cannot be read: {error}");
-                (None, Health::disabled(&path, &why, "Fix its permissions or move it away, then restart the pod"))
-            }
-            Ok(format::Contents { newer_version: Some(version), .. }) => {
-                let why = format!("has format version {version}, which is newer than this release can write");
-                (None, Health::disabled(&path, &why, "Upgrade the pod, or move the file away and restart the pod"))
-            }
-            Ok(contents) => {
-                // The previous process may have been killed during a rewrite.
-                let _ = fs::remove_file(folder.join(NEW_NAME));
-                usage.enable_log();
-                let damaged_blocks = contents.damaged_blocks + missing.div_ceil(format::BLOCK_BYTES as u64);
-                (Some(LogFile::after(contents)), Health::new(&path, contents.end, damaged_blocks))
-            }
+        let unusable = |why: String| BuildError::State { folder: folder.display().to_string(), why };
+        let contents = read
+            .map(Option::unwrap_or_default)
+            .map_err(|error| unusable(format!("{NAME} cannot be read: {error}. Fix its permissions, or {DISCARD}")))?;
+        if let Some(version) = contents.newer_version {
+            return Err(unusable(format!(
+                "{NAME} has the newer format version {version}. Upgrade the pod, or {DISCARD}"
+            )));
+        }
+
+        // The previous process may have been killed during a rewrite.
+        let _ = fs::remove_file(folder.join(NEW_NAME));
+        usage.enable_log();
+
+        // A power failure leaves the end of the file missing or zeroed, which loses only the last second.
+        let damaged_blocks = contents.damaged_blocks + missing.div_ceil(format::BLOCK_BYTES as u64);
+        let has_lost_usage = if is_rebooted { contents.is_corrupt } else { contents.lacks_records || missing > 0 };
+        let state = match (Seal::exists(&folder), has_lost_usage) {
+            (false, _) => LogState::Accepted,
+            (true, true) => LogState::Damaged,
+            (true, false) => LogState::Whole,
         };
+        usage.trust_log(state, now);
+        let health = Health::new(&path, contents.end, damaged_blocks);
 
         let share = usage.stored_share().to_vec();
         let time = TrustedTime::new(last_run.unwrap_or(now), now, Instant::now());
-        let writer = Arc::new(Writer::new(folder, file, health, rows, share, time));
+        let writer = Arc::new(Writer::new(folder, LogFile::after(contents), health, rows, share, time));
         if has_file {
             // It may need a rewrite even if no row changes.
             writer.wake_by_ref();
         }
 
         let folder_lock = Mutex::new(Some(folder_lock));
-        Self { writer, folder_lock, process: std::process::id() }
+        Ok(Self { writer, folder_lock, process: std::process::id() })
     }
 
-    /// Returns the writer, unless the pod runs without a log.
-    pub(super) fn writer(&self) -> Option<Arc<Writer>> {
-        (!self.writer.is_closed()).then(|| Arc::clone(&self.writer))
+    pub(super) fn writer(&self) -> Arc<Writer> {
+        Arc::clone(&self.writer)
     }
 
     /// Writes and syncs the remaining rows within a time limit, and unlocks the directory.

@@ -35,7 +35,9 @@ impl Limiter {
     /// [state directory](crate::Builder::state_dir).
     #[doc(hidden)]
     pub fn usage_log(&self) -> Option<UsageLogStatus> {
-        self.inner.usage_log.as_ref().map(|log| log.writer.status())
+        let mut status = self.inner.usage_log.as_ref()?.writer.status();
+        status.failing = status.failing.or_else(|| self.inner.lock().ledger.state_failure());
+        Some(status)
     }
 
     /// Waits until all usage so far is written and synced, within a time limit.

@@ -58,10 +58,15 @@ impl Seal {
         file.write_all_at(&self.encode(), 0)
     }
 
-    /// Deletes the file, because the log lacks rows. This works on a full disk.
-    pub(super) fn remove(folder: &Path, open: &mut Option<File>) {
+    /// Empties the file, because the log lacks rows. This works on a full disk. Only an operator deletes the file.
+    pub(super) fn clear(folder: &Path, open: &mut Option<File>) {
         *open = None;
-        let _ = fs::remove_file(folder.join(NAME));
+        let _ = File::create(folder.join(NAME));
+    }
+
+    /// Returns whether there is a file, even an unusable one. Deleting it says that the log is to be used as it is.
+    pub(super) fn exists(folder: &Path) -> bool {
+        folder.join(NAME).exists()
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {

@@ -197,7 +197,7 @@ impl Running {
         let (table, health) = (Arc::<Table>::default(), Health::new(Path::new(NAME), 0, 0));
         let time = TrustedTime::new(Timestamp::ZERO, Timestamp::ZERO, Instant::now());
         let rows = Box::new(table.clone());
-        let writer = Arc::new(Writer::new(folder.clone(), Some(LogFile::default()), health, rows, Vec::new(), time));
+        let writer = Arc::new(Writer::new(folder.clone(), LogFile::default(), health, rows, Vec::new(), time));
         writer.clone().wake();
         Self { folder, table, writer }
     }

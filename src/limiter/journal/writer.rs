@@ -120,10 +120,10 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Writer {
-    /// Creates a writer without threads. Waking it starts them. Without a `file`, it only reports `health`.
+    /// Creates a writer without threads. Waking it starts them.
     pub(super) fn new(
         folder: PathBuf,
-        file: Option<LogFile>,
+        file: LogFile,
         health: Health,
         rows: Box<dyn Rows>,
         share: Vec<u8>,
@@ -132,8 +132,8 @@ impl Writer {
         Self {
             folder,
             rows,
-            control: Mutex::new(Control { health, is_closed: file.is_none(), ..Control::default() }),
-            files: Mutex::new(Files { current: file.unwrap_or_default(), next: None, seal: None, share, time }),
+            control: Mutex::new(Control { health, ..Control::default() }),
+            files: Mutex::new(Files { current: file, next: None, seal: None, share, time }),
             has_rows: Condvar::new(),
             progress: Condvar::new(),
             is_started: AtomicBool::new(false),
@@ -286,7 +286,7 @@ impl Writer {
             Err(error) => self.fail(&error),
         }
 
-        // `usage.seal` holds the share that a restarted pod may resume. After a failed append, `seal` removes it.
+        // `usage.seal` holds the share that a restarted pod may resume. After a failed append, `seal` empties it.
         files.share = share;
         self.seal(Role::Append, &mut files, time);
         self.append_to_next(Role::Append, &mut files, &encoded);
@@ -296,7 +296,7 @@ impl Writer {
     /// only the share at the next start.
     fn seal(&self, role: Role, files: &mut Files, wall: Timestamp) {
         let time = files.time.advance(wall, Instant::now());
-        // After a failure the log lacks rows, so its seal is removed.
+        // After a failure the log lacks rows, so its seal is emptied.
         let log = match &files.current.file {
             Some(file) if !lock(&self.control).health.has_failed() => Some(file),
             _ => None,
@@ -306,7 +306,7 @@ impl Writer {
             let found = log.map_or_else(|| Err(io::ErrorKind::NotFound.into()), |log| log.metadata());
             let written =
                 found.and_then(|log| Seal::new(&log, time, &files.share).write(&self.folder, &mut files.seal));
-            written.inspect_err(|_| Seal::remove(&self.folder, &mut files.seal))
+            written.inspect_err(|_| Seal::clear(&self.folder, &mut files.seal))
         });
     }
 

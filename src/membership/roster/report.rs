@@ -241,6 +241,21 @@ impl Blocked {
         }
     }
 
+    /// Describes the budgets and long per-caller windows whose usage a damaged log has lost.
+    pub(crate) fn usage_lost() -> Self {
+        Self {
+            kind: BlockedKind::NoBudgetShare,
+            who: "usage.log".into(),
+            why: "the running windows of budgets and of per-caller limits longer than a minute are closed, because a \
+                  pod's usage.log was damaged and no other pod has that usage"
+                .into(),
+            resolve:
+                "start a pod with an intact copy of usage.log. Or, to go on with the records that are left, stop one \
+                      pod, delete usage.seal from its state directory, and start it again"
+                    .into(),
+        }
+    }
+
     /// Describes a peer that is unreachable but not confirmed dead.
     pub(crate) fn unreachable_peer(
         id: ReplicaId,

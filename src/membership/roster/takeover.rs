@@ -98,12 +98,16 @@ impl Roster {
         self.allows_takeover() && has_silent_address && is_early && self.outnumbers_silent_pods(now)
     }
 
-    /// Returns whether more than half of all pods reply, counting the addresses that have been written off.
+    /// Returns whether more than half of all pods reply.
     fn outnumbers_silent_pods(&self, now: Timestamp) -> bool {
         let members = self.members.values().filter(|entry| entry.gone.is_none());
         let replying = 1 + members.filter(|entry| now.since(entry.echo) < self.silence.own_wait()).count();
-        let all = 1 + self.watches().count() + self.never_heard().count();
-        2 * replying > all
+        self.is_majority(replying)
+    }
+
+    /// Returns whether so many are more than half of all pods, counting the addresses that have been written off.
+    pub(crate) fn is_majority(&self, pods: usize) -> bool {
+        2 * pods > 1 + self.watches().count() + self.never_heard().count()
     }
 
     /// Returns whether one of two pods may skip the other. Like two sites, they can then each use the whole limit.

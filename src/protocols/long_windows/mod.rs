@@ -13,6 +13,7 @@ mod codec;
 mod journal;
 mod key;
 mod loans;
+mod marks;
 mod members;
 mod message;
 mod open;
@@ -28,6 +29,7 @@ mod tests;
 mod view;
 
 pub(crate) use self::key::{AccountKey, Period, Record};
+pub(crate) use self::marks::LogState;
 pub(crate) use self::message::Message;
 pub(crate) use self::open::{Rejection, Ticket};
 #[cfg(feature = "tower")]

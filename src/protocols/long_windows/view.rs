@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::key::PodId;
 use crate::membership::view::PeerView;
 
 /// The fleet, as the roster describes it.
@@ -11,6 +12,10 @@ pub(crate) struct View {
     pub(crate) peers: Vec<PeerView>,
     /// This pod has heard from every pod that discovery lists.
     pub(crate) is_complete: bool,
+    /// It has heard from a majority, and has stopped waiting for the others. That suffices only if no pod has had a share.
+    pub(crate) has_given_up: bool,
+    /// The peers that discovery did not list yet when the members last agreed. Every pod with a share waits for them.
+    pub(crate) newcomers: Vec<PodId>,
     /// Discovery lists a new address from which no pod has replied. A dead member's successor may run there.
     pub(crate) has_unknown_pods: bool,
     /// This pod has announced its departure or was declared dead, so it may no longer spend its share.
@@ -31,8 +36,8 @@ pub(crate) enum Resume {
     /// This pod may still find more peers, or another process runs under its node name.
     #[default]
     Never,
-    /// The previous process may have been confirmed dead, so a peer with a share must show that nobody took over.
+    /// The previous process may have been confirmed dead, so a peer must show that nobody took over.
     WithWitness,
-    /// Only this process can confirm that the previous one is dead.
-    Alone,
+    /// Only this process can confirm that the previous one is dead, or it is part of a majority that takes over.
+    WithoutWitness,
 }

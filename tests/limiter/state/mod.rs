@@ -1,5 +1,7 @@
 //! Persisted state: pods and whole fleets that crash and restart within a window, and the state file itself.
 
+mod faults;
+
 use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -113,7 +115,7 @@ fn damaged_file_grants_no_rights() {
 /// Returns whether a limiter has logged that its state file is damaged.
 fn warns(limiter: &Limiter) -> bool {
     let notes: Vec<_> = limiter.with_ledger(|ledger, _| std::iter::from_fn(|| ledger.poll_note()).collect());
-    notes.iter().any(|note| note.to_string().contains("state file is damaged"))
+    notes.iter().any(|note| note.to_string().contains("quotum.state is damaged"))
 }
 
 #[test]

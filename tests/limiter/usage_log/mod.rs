@@ -43,6 +43,10 @@ impl Folder {
         clock.set(at_ms);
         Limiter::builder().clock(clock).state_dir(&self.0).build().unwrap()
     }
+
+    fn start_error(&self) -> String {
+        Limiter::builder().state_dir(&self.0).build().unwrap_err().to_string()
+    }
 }
 
 impl Drop for Folder {
@@ -181,24 +185,47 @@ fn damage_is_reported_once_and_the_rest_is_kept() {
 }
 
 #[test]
-fn a_newer_version_is_left_untouched() {
+fn a_newer_version_stops_the_start_and_is_left_untouched() {
     let newer = b"QUOTUMUL\x02\x00 and records of an unknown format";
     let folder = Folder::with_log("newer", newer);
-    let limiter = folder.start(START);
-    spend(&limiter, "alice", 10);
-    assert_eq!((used(&limiter, "alice"), limiter.usage_log().unwrap().damaged_blocks), ([10; 2], 0));
-    assert!(failing(&limiter).unwrap().contains("version 2"));
-    drop(limiter);
+    assert!(folder.start_error().contains("version 2"));
     assert_eq!(fs::read(folder.log()).unwrap(), newer);
 }
 
 #[test]
-fn an_unreadable_log_is_reported() {
+fn an_unreadable_log_stops_the_start() {
     let folder = Folder::new("unreadable");
     fs::create_dir(folder.log()).unwrap();
-    let limiter = folder.start(START);
+    assert!(folder.start_error().contains("usage.log cannot be read"));
+}
+
+#[test]
+fn lost_records_close_the_running_windows_until_the_seal_is_deleted() {
+    let folder = Folder::new("closed-by-damage");
+    spend(&folder.start(START), "alice", 10);
+    let mut bytes = fs::read(folder.log()).unwrap();
+    bytes[40] ^= 1;
+    fs::write(folder.log(), bytes).unwrap();
+
+    for restart in 1..3 {
+        let limiter = folder.start(START + restart * 5_000);
+        let denied = user(&limiter, "alice").try_acquire(Claim::tokens(1)).map(drop).unwrap_err();
+        assert!(denied.to_string().contains("damaged"), "{denied}");
+    }
+    fs::remove_file(folder.0.join("usage.seal")).unwrap();
+    for restart in 3..5 {
+        spend(&folder.start(START + restart * 5_000), "alice", 10);
+    }
+}
+
+#[test]
+fn a_damaged_state_file_closes_no_window_of_a_whole_log() {
+    let folder = Folder::new("damaged-state");
+    spend(&folder.start(START), "alice", 10);
+    fs::write(folder.0.join("quotum.state"), "").unwrap();
+    let limiter = folder.start(START + 5_000);
     spend(&limiter, "alice", 10);
-    assert!(failing(&limiter).unwrap().contains("cannot be read"));
+    assert_eq!(used(&limiter, "alice"), [20; 2]);
 }
 
 #[test]

@@ -120,6 +120,7 @@ impl World {
             address: replica.slot,
             runs: period(replica.born, replica.died.unwrap_or(self.at + 1)),
             has_crashed: record.crashed.contains(&number),
+            file: self.judged_file(number),
         });
         let cut = |cut: &Cut| judge::Cut { addresses: vec![cut.slot], lasts: period(cut.lasts.start, cut.lasts.end) };
 
@@ -138,6 +139,20 @@ impl World {
             cuts: record.cuts.iter().map(cut).collect(),
             actions: record.actions.iter().map(|at| self.since_epoch(*at)).collect(),
         }
+    }
+
+    /// Returns what a pod has left in its state file. Writes resume within a few ticks once there is room.
+    fn judged_file(&self, replica: usize) -> judge::File {
+        let record = &self.life.record;
+        if record.damaged.contains(&replica) {
+            return judge::File::Damaged;
+        }
+
+        let pod = &self.replicas[replica];
+        let ended = pod.died.unwrap_or(self.at);
+        let mut disks = record.full_disks.iter().filter(|disk| disk.slot == pod.slot);
+        let full = disks.find(|disk| (disk.lasts.start..disk.lasts.end + 3 * self.gossip_interval()).contains(&ended));
+        full.map_or(judge::File::Whole, |disk| judge::File::Outdated { since: self.since_epoch(disk.lasts.start) })
     }
 
     fn judged_limit(&self, fleet: &Fleet, limit: Limit, requests: Vec<Request>) -> judge::Limit {

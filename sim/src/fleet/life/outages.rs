@@ -3,10 +3,11 @@
 use quotum::ledger::{Learned, LimitId};
 use quotum::{Limiter, Unit};
 
+use super::record::FullDisk;
 use super::{Limit, SickPod};
 use crate::fleet::DEPLOYMENT;
 use crate::fleet::world::World;
-use crate::life::{Outage, Outages, Sickness};
+use crate::life::{Damage, Outage, Outages, Sickness};
 use crate::scenario::Plan;
 
 /// Gives a pod the provider's limit, which is half of the configured one.
@@ -70,6 +71,16 @@ impl World {
             Outage::Reload(slot) => self.reload(slot),
             Outage::AddPreset => self.life.record.preset_added = Some(self.at),
             Outage::Reboot => self.reboots += 1,
+            Outage::FillDisk { slot, full_disk } => {
+                self.stores.entry(slot).or_default().set_full(Some(full_disk));
+                self.life.record.full_disks.push(FullDisk { slot, lasts: self.at..self.plan.end });
+                self.reach("a disk was full");
+            }
+            Outage::ClearDisks => {
+                self.stores.values().for_each(|store| store.set_full(None));
+                self.life.record.clear_disks(self.at);
+            }
+            Outage::DamageFile { slot, damage } => self.damage_file(slot, damage),
             Outage::Take { percent } => self.begin_taking(percent),
             Outage::Overload => self.overload(),
             Outage::TakeSlots => self.take_slots(),
@@ -95,6 +106,17 @@ impl World {
 
         self.slot_versions.insert(slot, self.versions.len() - 1);
         self.start(slot);
+    }
+
+    fn damage_file(&mut self, slot: usize, damage: Damage) {
+        let position = self.life.rng.index(1 << 20);
+        self.stores.entry(slot).or_default().damage(damage, position);
+        self.reach("a state file was damaged");
+
+        // The records of the usage can be read without the header.
+        if damage != Damage::Header {
+            self.life.record.damaged.extend(self.replicas.iter().rposition(|replica| replica.slot == slot));
+        }
     }
 
     fn reload(&mut self, slot: usize) {

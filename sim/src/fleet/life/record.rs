@@ -14,6 +14,9 @@ pub(super) struct Record {
     pub(super) requests: BTreeMap<(Limit, u8), Vec<Request>>,
     pub(super) cuts: Vec<Cut>,
     pub(super) crashed: BTreeSet<usize>,
+    pub(super) full_disks: Vec<FullDisk>,
+    /// The pods whose state files have lost records after their end.
+    pub(super) damaged: BTreeSet<usize>,
     /// The versions of the limits with which a pod has started while no other ran.
     pub(super) cold_starts: Vec<usize>,
     /// When a pod was reloaded or told to stop.
@@ -33,7 +36,19 @@ pub(super) struct Cut {
     pub(super) held_ahead: BTreeMap<Limit, u64>,
 }
 
+#[derive(Debug)]
+pub(super) struct FullDisk {
+    pub(super) slot: usize,
+    pub(super) lasts: Range<Micros>,
+}
+
 impl Record {
+    pub(super) fn clear_disks(&mut self, at: Micros) {
+        for disk in &mut self.full_disks {
+            disk.lasts.end = disk.lasts.end.min(at);
+        }
+    }
+
     pub(super) fn end_cut(&mut self, at: Micros) {
         if let Some(cut) = self.cuts.last_mut() {
             cut.lasts.end = cut.lasts.end.min(at);

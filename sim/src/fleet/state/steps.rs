@@ -1,7 +1,5 @@
 //! Opening of a replica's simulated state file.
 
-use std::sync::PoisonError;
-
 use quotum::Limiter;
 use quotum::ledger::{Boot, Saved};
 
@@ -29,7 +27,8 @@ impl World {
         let slot = self.replicas[replica].slot;
         let boot: Boot = [1 + self.reboots; 16];
         let pages = self.stores.entry(slot).or_default().clone();
-        let mut saved = Saved::read(&pages.0.lock().unwrap_or_else(PoisonError::into_inner), boot);
+        let is_created = std::mem::replace(&mut pages.file().is_created, true);
+        let mut saved = is_created.then(|| Saved::recover(&pages.file().bytes, boot, limiter.now())).flatten();
 
         if let Some(saved) = &mut saved {
             match self.options.canary {

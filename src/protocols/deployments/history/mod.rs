@@ -1,6 +1,7 @@
 //! The history, in which the usage of long windows outlives the pods, and the summaries by which replicas compare theirs
 //! (docs/internals/algorithm.md section 22). Its operations are in `ops/history.rs`.
 
+pub(crate) mod marks;
 mod store;
 pub(crate) mod totals;
 

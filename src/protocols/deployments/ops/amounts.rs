@@ -25,7 +25,7 @@ pub(super) struct TakeBackTerms {
 
 impl Deployments {
     /// Puts a changed amount in force in the running window or slice, unless that is about to end anyway.
-    pub(super) fn apply_changed_amount(&mut self, fleet: &mut Fleet, key: KeyNo, now: Timestamp) {
+    pub(super) fn apply_changed_amount(&mut self, key: KeyNo, now: Timestamp) {
         let state = &mut self.limits.keys[key];
         if !is_long(state.key.quota) || !state.mode.has_rights() {
             return;
@@ -38,12 +38,12 @@ impl Deployments {
 
         // The next window opens only shortly before the running one ends.
         if state.open.keys().last() == Some(running) {
-            self.apply_amount(fleet, key, now);
+            self.apply_amount(key, now);
         }
     }
 
     /// Puts the configured amount in force in the running window.
-    fn apply_amount(&mut self, fleet: &mut Fleet, key: KeyNo, now: Timestamp) {
+    fn apply_amount(&mut self, key: KeyNo, now: Timestamp) {
         let state = &self.limits.keys[key];
         if !state.enforced || state.version_at(now) == state.key {
             return;
@@ -53,9 +53,8 @@ impl Deployments {
         self.limits.apply_latest(key, window);
         if let Some(checkpoint) = &mut self.checkpoint
             && let Some(account) = self.limits.keys[key].open.get_mut(&window.number())
-            && !checkpoint.rewrite(account)
         {
-            self.stop_persisting(fleet);
+            checkpoint.rewrite(account);
         }
     }
 

@@ -30,7 +30,7 @@ impl Deployments {
         if let Some(class_shares) = state.class_shares_mut(number) {
             class_shares.correct_share(change);
         }
-        self.sync_wallet(fleet, key, number, 0);
+        self.sync_wallet(key, number, 0);
         self.limits.record_debts_of(key);
     }
 
@@ -45,7 +45,7 @@ impl Deployments {
         // Part of the new rights may have covered a debt.
         let amount = issued.min(owned);
         // Transfers are paid from the wallet, so the amount must not be in the state store.
-        self.sync_wallet(fleet, key, window.number(), amount);
+        self.sync_wallet(key, window.number(), amount);
 
         // Rank 0 is this replica, which keeps its share.
         for (id, rank) in peers.iter().zip(1..) {
@@ -59,6 +59,6 @@ impl Deployments {
         }
 
         // Store what stays here.
-        self.sync_wallet(fleet, key, window.number(), 0);
+        self.sync_wallet(key, window.number(), 0);
     }
 }

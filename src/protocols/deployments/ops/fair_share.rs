@@ -152,7 +152,7 @@ impl Deployments {
         if state.has_guarantees(number) {
             // If any class has a guaranteed share, move quota to this class from any other class without restriction.
             // The guarantees are enforced later, when the request reserves.
-            self.sync_wallet(fleet, key, number, wanted);
+            self.sync_wallet(key, number, wanted);
             self.limits.keys[key].ring.gather(number, class, wanted, |_| 0);
             return;
         }
@@ -160,7 +160,7 @@ impl Deployments {
         // `sync_wallet` counts the wallets of all classes together, so ask for `wanted` on top of what the others hold.
         let others = state.ring.classes().filter(|other| *other != class);
         let theirs: i64 = others.map(|other| state.ring.of(other).balance(number).max(0)).sum();
-        self.sync_wallet(fleet, key, number, wanted.saturating_add(theirs as u64));
+        self.sync_wallet(key, number, wanted.saturating_add(theirs as u64));
 
         let state = &self.limits.keys[key];
         if state.class_shares(number).is_some_and(|class_shares| class_shares.has_backlog(now)) {

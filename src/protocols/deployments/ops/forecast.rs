@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use super::admit::required;
 use super::send::SENDS;
 use crate::membership::Fleet;
 use crate::membership::view::wait_for_peers;
@@ -38,6 +39,18 @@ impl Deployments {
                 supply >= wanted
                     || ahead == 0 && supply.saturating_add(self.supply_of_peers(fleet, key, request, now)) >= wanted
             })
+    }
+
+    /// Returns whether this replica and its reachable peers could each still admit several such requests, after those that
+    /// are queued ahead.
+    pub(crate) fn has_plenty(&self, fleet: &Fleet, limit: LimitNo, request: &AdmissionRequest, now: Timestamp) -> bool {
+        let ahead = self.queues.ahead_of(limit, request, fleet.time.clock, |queued| queued.claim);
+        let requests = SCARCE_REQUESTS * (self.reachable(fleet, now).len() as u64 + 1);
+        self.limits.in_force(limit, now).all(|key| {
+            let unit = self.limits.keys[key].key.quota.unit();
+            let left = self.obtainable(fleet, key, request.class, now).saturating_sub(ahead.amount(unit));
+            left / requests >= required(&request.claim, unit)
+        })
     }
 
     /// Returns how long a request should wait for a transfer of quota that peers are known to have.

@@ -67,6 +67,7 @@ impl Deployments {
         // A leaving peer is no member, but its summary is kept while it is reachable, so that its history can be read.
         summaries.peers.retain(|id, _| fleet.roster.is_member(*id) || fleet.is_reachable(*id, now));
         self.watch_older_peers(fleet, now);
+        self.review_marks(fleet, now);
 
         // A peer's coverage is the time from which its history has all usage. It is not trusted if it takes the fleet
         // for new, although an older replica may have had shares.

@@ -56,22 +56,23 @@ impl Deployments {
             own.saturating_add(in_history.max(in_rows))
         };
 
-        let mut known = KnownUsage { used: used_by_newer(Timestamp::ZERO), is_incomplete: false };
+        let mut used = used_by_newer(Timestamp::ZERO);
         // A total is the fleet's usage as stored in a state file, and covers the replicas that started up to `newest`.
         // Totals overlap each other, so take the largest. Only replicas that started after a total are added to it.
-        for total in history.totals(named) {
-            if total == Total::UNRECORDED {
-                known.is_incomplete = true;
-            } else {
-                known.used = known.used.max(total.used.saturating_add(used_by_newer(total.newest)));
-            }
+        for total in history.totals(named).filter(|total| *total != Total::UNRECORDED) {
+            used = used.max(total.used.saturating_add(used_by_newer(total.newest)));
         }
 
+        KnownUsage { used, is_incomplete: self.is_unrecorded(fleet, key, window) || self.is_usage_lost(key, window) }
+    }
+
+    /// Returns whether some usage of a window or slice is in no record, and never will be.
+    fn is_unrecorded(&self, fleet: &Fleet, key: KeyNo, window: Window) -> bool {
+        let quota = &self.limits.keys[key].key;
+        let is_marked = self.history.totals(WindowKey::of(quota, window)).any(|total| total == Total::UNRECORDED);
         // The history has all usage of the long fixed windows that it covers, even if some pods have not stored theirs.
-        let is_covered = is_long_fixed(state.key.quota) && window.start() >= history.coverage.since;
-        known.is_incomplete &= !is_covered;
-        known.is_incomplete |= window.start() < self.earliest_usable_window(fleet);
-        known
+        let is_covered = is_long_fixed(quota.quota) && window.start() >= self.history.coverage.since;
+        (is_marked && !is_covered) || window.start() < self.earliest_usable_window(fleet)
     }
 
     /// Returns the start of the earliest window that this replica may take over, which is never without takeovers.
@@ -182,9 +183,17 @@ impl Deployments {
             *summaries.ticks_without_summary.entry(*id).or_default() += u64::from(has_sent);
         }
 
-        if has_ended_without_summary || older.iter().any(|id| self.takes_over(*id) == Some(false)) {
+        let has_keeping_peer = older.iter().any(|id| self.takes_over(*id) == Some(false));
+        if has_keeping_peer {
             self.mark_long_windows(me.started(), now);
-            for key in self.tracked_keys(now) {
+        } else if has_ended_without_summary {
+            // It may only have crashed before its summary arrived, so a peer that knows the usage can settle this mark.
+            self.mark_lost_usage(fleet, now);
+        }
+
+        if has_keeping_peer || has_ended_without_summary {
+            let is_marked = |key: &KeyNo| has_keeping_peer || !is_long(self.limits.keys[*key].key.quota);
+            for key in Vec::from_iter(self.tracked_keys(now).into_iter().filter(is_marked)) {
                 self.mark_unrecorded(key, oldest.started(), now);
             }
         }
@@ -238,12 +247,12 @@ impl Deployments {
         let newest = fleet.roster.newest_start();
         let quota = self.limits.keys[key].key;
         for slice in self.limits.keys[key].unexpired_slices(now) {
+            // The mark for lost usage is stored by itself, so that it can be settled.
             let known = self.known_usage(fleet, key, slice);
-            let total = if known.is_incomplete { Total::UNRECORDED } else { Total::new(known.used, newest) };
-            if let Some(checkpoint) = &mut self.checkpoint
-                && !checkpoint.store_usage(&quota, slice, total, now)
-            {
-                return self.stop_persisting(fleet);
+            let is_unrecorded = self.is_unrecorded(fleet, key, slice);
+            let total = if is_unrecorded { Total::UNRECORDED } else { Total::new(known.used, newest) };
+            if let Some(checkpoint) = &mut self.checkpoint {
+                checkpoint.store_usage(WindowKey::of(&quota, slice), total, now);
             }
         }
     }
@@ -270,10 +279,8 @@ impl Deployments {
         }
 
         self.store_unrecorded_usage(fleet, fleet.time.now);
-        if let Some(checkpoint) = &mut self.checkpoint
-            && !checkpoint.set_has_all_usage()
-        {
-            self.stop_persisting(fleet);
+        if let Some(checkpoint) = &mut self.checkpoint {
+            checkpoint.set_has_all_usage();
         }
     }
 
@@ -299,6 +306,8 @@ impl Deployments {
         for position in 0..self.limits[limit].keys.len() {
             self.store_usage(fleet, self.limits[limit].keys[position], now);
         }
+        // A standalone limiter may get no ticks.
+        self.retry_writes(fleet);
     }
 
     /// Returns whether each request must take the slow path, where its usage is stored. Otherwise a replica without peers

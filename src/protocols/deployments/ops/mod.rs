@@ -18,6 +18,7 @@ pub(crate) mod guarantees;
 mod history;
 mod known_usage;
 mod level;
+mod lost_usage;
 pub(crate) mod mismatch;
 pub(crate) mod persist;
 pub(crate) mod provider;

@@ -102,7 +102,7 @@ impl Deployments {
         // A transfer, or our share of a window that this message opened, may have added quota. If there is a state
         // store, move all but a small buffer to it, because a crash loses whatever is only in memory.
         if window.end() > now {
-            self.sync_wallet(fleet, key, window.number(), 0);
+            self.sync_wallet(key, window.number(), 0);
         }
 
         // A peer that transferred nothing may be keeping its quota for other classes or its own queue. In that case,

@@ -38,7 +38,7 @@ impl Deployments {
             let is_resumed =
                 self.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.has_record(&state.key, window));
             // Rights can be missing only after a restart or a change in the fleet during this window.
-            let has_changed = is_resumed || fleet.has_changed_in(window, now);
+            let has_changed = is_resumed || self.is_usage_lost(key, window) || fleet.has_changed_in(window, now);
             let is_unrecorded = fleet.roster.allows_takeover() && !self.can_take_over(fleet, key, now);
             // A takeover finds all missing rights, except those of a pod that is silent and still counts.
             let is_taken_over = self.can_take_over(fleet, key, now) && !fleet.has_silent_holder(SKIPPED_WITHIN, now);
@@ -54,6 +54,8 @@ impl Deployments {
                 }
                 let cause = if !has_rights {
                     Some(Reason::SumMode)
+                } else if is_unrecorded && self.is_usage_lost(key, window) {
+                    Some(Reason::UsageLost)
                 } else if is_unrecorded && window.start() >= self.takes_over_since(fleet) {
                     Some(Reason::Unrecorded)
                 } else if is_unrecorded {
@@ -93,7 +95,7 @@ impl Deployments {
             kind: Kind::Missing,
             amount,
             until: WindowKey::of(&state.key, unrecorded).end,
-            cause: Reason::Unrecorded,
+            cause: if self.is_usage_lost(key, unrecorded) { Reason::UsageLost } else { Reason::Unrecorded },
         })
     }
 

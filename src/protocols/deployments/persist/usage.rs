@@ -7,7 +7,7 @@ use super::format::Rights;
 use super::{Checkpoint, StoredTotal};
 use crate::message::history::WindowKey;
 use crate::protocols::deployments::history::totals::Total;
-use crate::quota::{Key, Timestamp, Window};
+use crate::quota::Timestamp;
 
 impl Checkpoint {
     /// Returns the stored usage of all windows.
@@ -15,22 +15,21 @@ impl Checkpoint {
         self.usage.records.iter().map(|(window, stored)| (*window, stored.total))
     }
 
-    /// Stores the fleet's usage of a window or slice if it has changed, and returns whether that succeeded.
-    pub(crate) fn store_usage(&mut self, key: &Key, window: Window, total: Total, now: Timestamp) -> bool {
+    /// Stores the fleet's usage of a window or slice if it has changed.
+    pub(crate) fn store_usage(&mut self, window: WindowKey, total: Total, now: Timestamp) {
         // The records of ended windows are reused.
         while let Some(ended) = self.usage.records.first_entry().filter(|entry| entry.key().end <= now) {
             self.free.push(ended.remove().index);
         }
 
-        let window = WindowKey::of(key, window);
         let stored = self.usage.records.get(&window).copied();
         if stored.map_or(0, |stored| stored.total.used) == total.used {
-            return true;
+            return;
         }
 
         let index = stored.map_or_else(|| self.next_index(), |stored| stored.index);
         self.usage.records.insert(window, StoredTotal { index, total });
-        self.put(index, &Rights::of_usage(key, window, total).encode(index))
+        self.put(index, &Rights::of_usage(window, total).encode(index));
     }
 
     /// If the previous process did not store usage, returns the start of the latest window in which it ran.
@@ -42,9 +41,9 @@ impl Checkpoint {
         self.usage.is_complete
     }
 
-    /// Notes in the header that the file has all usage, and returns whether that succeeded.
-    pub(crate) fn set_has_all_usage(&mut self) -> bool {
+    /// Notes in the header that the file has all usage.
+    pub(crate) fn set_has_all_usage(&mut self) {
         self.usage.is_complete = true;
-        self.write_header()
+        self.write_header();
     }
 }

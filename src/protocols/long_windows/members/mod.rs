@@ -91,6 +91,8 @@ pub(super) struct Members {
     pub(super) share: Option<Share>,
     /// The pods whose shares this one has taken.
     predecessors: BTreeSet<PodId>,
+    /// The dead members that have been removed since the members last agreed.
+    removed: Vec<PodId>,
     /// The peers that were staying after this pod had retired.
     survivors: BTreeSet<PodId>,
     /// The latest `view_version` at which the members have agreed.
@@ -118,6 +120,7 @@ impl Members {
             view: View::default(),
             share: None,
             predecessors: BTreeSet::new(),
+            removed: Vec::new(),
             survivors: BTreeSet::new(),
             agreed_version: 0,
             own: Status { version: 1, digest: fold(me), writer: fresh_writer, ..Status::default() },
@@ -160,7 +163,7 @@ impl Members {
     /// a share or is about to get one.
     pub(super) fn is_held_back(&self) -> bool {
         // Some pod will get a share once all listed pods are known, provided that one of them stays.
-        let has_prospect = self.view.is_complete && (!self.view.is_retired || self.others().any(Peer::stays));
+        let has_prospect = self.may_know_all() && (!self.view.is_retired || self.others().any(Peer::stays));
         let has_shares = self.own.is_active || self.others().any(|peer| peer.stays() && peer.is_active());
         self.is_stalled() || !(has_shares || has_prospect)
     }
@@ -322,9 +325,14 @@ impl Members {
         // an address has never replied, because its successor may run there.
         if !self.view.has_unknown_pods && self.others().all(|peer| peer.state == State::Dead || self.is_pulled(peer)) {
             rows.extend(self.others().filter(|peer| peer.state == State::Dead).flat_map(|peer| &peer.unproposed));
-            self.peers.retain(|_, peer| peer.state != State::Dead);
+            self.removed.extend(self.peers.extract_if(.., |_, peer| peer.state == State::Dead).map(|(id, _)| id));
         }
         rows
+    }
+
+    /// Returns the dead members that have been removed since the last call.
+    pub(super) fn take_removed(&mut self) -> Vec<PodId> {
+        std::mem::take(&mut self.removed)
     }
 
     /// Returns whether another pod has the better claim to this pod's writer id. A pod with a share wins, and
@@ -464,11 +472,20 @@ impl Members {
             || self.others().any(|peer| proves(peer) && peer.agrees(self.view_version, self.own.digest))
     }
 
+    /// Returns whether discovery lists no pod to wait for. A silent one is waited for as long as a log shows that it may
+    /// have a share.
+    fn may_know_all(&self) -> bool {
+        self.view.is_complete || (self.view.has_given_up && !self.succession().lacks_members)
+    }
+
     /// Returns whether this pod may take an equal part. All others must have shrunk to theirs, and a pod without a
     /// share must first have all their rows.
     fn may_take_share(&self) -> bool {
         let is_settled = |peer: &Peer| peer.status.is_some_and(|status| status.is_settled);
-        let is_informed = || self.own.is_active || (self.knows_all() && self.others().all(|peer| self.is_pulled(peer)));
+        let is_informed = || {
+            self.own.is_active
+                || ((self.knows_all() || self.may_know_all()) && self.others().all(|peer| self.is_pulled(peer)))
+        };
         self.is_healthy && self.others().all(is_settled) && is_informed()
     }
 

@@ -47,7 +47,7 @@ impl LongWindowState {
     /// case, and the loan is kept for its retry.
     pub(crate) fn reserve(&mut self, Request { key, limit, cost, may_wait }: Request, now: Timestamp) -> Outcome {
         self.advance(now);
-        if self.is_expired(&key) {
+        if self.is_expired(&key) || self.is_usage_lost(&key.period) {
             return Outcome::Denied(Rejection::Unavailable);
         }
         if !self.has_room(&key) {

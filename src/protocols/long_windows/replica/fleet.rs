@@ -1,7 +1,7 @@
 //! Joining and leaving: applying the roster's view, exchanging statuses, and pulling peers' rows.
 
 use super::LongWindowState;
-use crate::protocols::long_windows::key::{AccountKey, Period, PodId, Record, Writer};
+use crate::protocols::long_windows::key::{AccountKey, Period, PodId, Record, Writer, fold};
 use crate::protocols::long_windows::members::{Members, NO_WRITER, Peer};
 use crate::protocols::long_windows::message::{Message, Next, Status};
 use crate::protocols::long_windows::rule::Rows;
@@ -16,7 +16,7 @@ const MAX_PULLS: usize = 16;
 /// The row of `NO_WRITER` has `u64::MAX` minus the time since which the fleet has counted, so the earliest time wins a
 /// merge. The row of any other writer has two flags: `refunded` once a pod has left this id in order, and `charged` once
 /// one has died with it. An id may be reused only if it has just the first. A share that was passed on has a row like a
-/// dead pod's, under a hash of its former holder.
+/// dead pod's, under a hash of its former holder. So has one that was divided up, and each witness of a share.
 pub(super) const FLEET: AccountKey = AccountKey {
     caller: [0, 0],
     period: Period { limit: 0, unit: u8::MAX, start: Timestamp::ZERO, end: Timestamp::NEVER },
@@ -208,6 +208,7 @@ impl LongWindowState {
             self.members.drop_writer();
         }
         self.review_share();
+        self.review_marks(has_view_changed);
 
         // Acceptances under the previous view do not count, so the open proposals are made again later.
         if version != self.members.view_version() {
@@ -255,6 +256,13 @@ impl LongWindowState {
             self.parked.extend(&self.unsettled);
         }
 
+        if self.members.is_healthy {
+            for dead in self.members.take_removed() {
+                self.note_passed_on(fold(dead));
+            }
+        }
+        self.note_witnesses();
+
         // Usage can be confirmed again, so the bounds that were frozen during the outage no longer hold.
         if self.members.is_healthy && !was_healthy {
             for open in self.open.values_mut() {
@@ -264,7 +272,8 @@ impl LongWindowState {
 
         // Once the members agree, they divide everything anew, so the share in the log can no longer be resumed.
         // A standalone pod has no `node`, and keeps that share until it joins a fleet.
-        if self.members.is_healthy && self.node.is_some() {
+        let is_passed_on = self.claim.as_ref().is_some_and(|claim| self.is_passed_on(claim.holder));
+        if (self.members.is_healthy && self.node.is_some()) || is_passed_on {
             self.claim = None;
         }
         if self.claim.is_none() {

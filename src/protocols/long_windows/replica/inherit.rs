@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 
 use super::fleet::FLEET;
 use super::{LongWindowState, Transfer};
-use crate::protocols::long_windows::key::{AccountKey, PodId, Record, fold};
-use crate::protocols::long_windows::members::{Peer, State};
+use crate::protocols::long_windows::key::{AccountKey, PodId, Record, Writer, fold};
+use crate::protocols::long_windows::members::{Members, Peer, State};
 use crate::protocols::long_windows::message::{Balance, Message, Next, Range};
 use crate::protocols::long_windows::pull::{PAGE, Pull};
 use crate::protocols::long_windows::rule::clamp;
@@ -42,11 +42,12 @@ impl LongWindowState {
         let mut sources: Vec<PodId> =
             offers.filter(|(_, peer)| self.members.is_offered_by(peer)).map(|(id, _)| *id).collect();
         if self.may_resume() {
-            // With `Resume::Alone`, no other pod can have confirmed the previous process dead, so no witness is needed.
             let witness = self.members.peers.iter().find(|(_, peer)| peer.stays() && peer.is_active());
             match witness {
                 Some((id, _)) => sources.push(*id),
-                None if self.members.view.resume == Resume::Alone => self.resume(BTreeMap::new()),
+                None if self.members.view.resume == Resume::WithoutWitness || self.has_witness_without_share() => {
+                    self.resume(BTreeMap::new())
+                }
                 None => {}
             }
         }
@@ -129,12 +130,38 @@ impl LongWindowState {
         self.review(false);
     }
 
-    /// Records that the share of the pod with this hash has a new holder, so that no copy of its log resumes it.
+    /// Records that the share of the pod with this hash has a new holder or was divided up, so that no copy of its log resumes it.
     pub(super) fn note_passed_on(&mut self, predecessor: u64) {
         // 0 means no predecessor. The mark is a row of the fleet's account, so it is replicated and logged like usage.
         if predecessor != 0 {
             self.merge_record(Record { key: FLEET, writer: mix(!predecessor), charged: 1, refunded: 0 });
         }
+    }
+
+    pub(super) fn is_passed_on(&self, holder: PodId) -> bool {
+        self.table.row(&FLEET, mix(!fold(holder))).charged != 0
+    }
+
+    /// Logs the peers that have joined while the members cannot agree. They have no share, but no later division can
+    /// leave them out, so each can show a restarted process that there has been none.
+    pub(super) fn note_witnesses(&mut self) {
+        if !self.is_active() || !self.members.is_stalled() || self.table.journal.is_none() {
+            return;
+        }
+
+        let Members { me, peers, view, .. } = &self.members;
+        let is_witness = |peer: &Peer| !peer.is_active() && peer.status.is_some_and(|status| status.counts_you);
+        let witnesses = view.newcomers.iter().filter(|id| peers.get(id).is_some_and(is_witness));
+        for writer in Vec::from_iter(witnesses.map(|id| witness_row(*me, *id))) {
+            self.merge_record(Record { key: FLEET, writer, charged: 1, refunded: 0 });
+        }
+    }
+
+    /// Returns whether this pod reaches a peer that the previous process has logged as a witness of its share.
+    fn has_witness_without_share(&self) -> bool {
+        let Some(claim) = &self.claim else { return false };
+        let is_logged = |id: PodId| self.table.row(&FLEET, witness_row(claim.holder, id)).charged != 0;
+        self.members.peers.iter().any(|(id, peer)| peer.stays() && is_logged(*id))
     }
 
     /// Keeps rows from reducing this pod's share while nothing can be confirmed. Call it before they are merged.
@@ -163,11 +190,9 @@ impl LongWindowState {
         }
 
         let is_running = members.peers.get(&claim.holder).is_some_and(|peer| peer.state != State::Dead);
-        // `note_passed_on` writes this row.
-        let is_passed_on = self.table.row(&FLEET, mix(!fold(claim.holder))).charged != 0;
         // A peer with another epoch has agreed on a different division. The epoch 0 contradicts nothing.
         let allows = |peer: &Peer| members.is_pulled(peer) && [0, claim.share.epoch].contains(&peer.succession().epoch);
-        !is_running && !is_passed_on && members.others().filter(|peer| peer.is_reachable).all(allows)
+        !is_running && !self.is_passed_on(claim.holder) && members.others().filter(|peer| peer.is_reachable).all(allows)
     }
 
     /// Takes the share of a peer that has left. A peer that stays is a witness instead: the share in the log is resumed
@@ -224,4 +249,9 @@ impl LongWindowState {
             }
         }
     }
+}
+
+/// Returns the writer of the row in the fleet's account that names a witness of a pod's share.
+const fn witness_row(holder: PodId, witness: PodId) -> Writer {
+    mix(fold(holder) ^ mix(fold(witness)))
 }

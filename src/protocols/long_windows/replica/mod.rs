@@ -10,6 +10,7 @@ mod borrow;
 mod fleet;
 mod inherit;
 mod log;
+mod losses;
 mod replicate;
 pub(super) mod reserved;
 
@@ -17,6 +18,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::key::{AccountKey, PodId, Record};
+use super::marks::Losses;
 use super::members::{Members, State};
 use super::message::{Balance, Message};
 use super::open::{Open, Rejection, Ticket};
@@ -103,6 +105,7 @@ pub(crate) struct LongWindowState {
     claim: Option<StoredShare>,
     levels: BTreeMap<AccountKey, u64>,
     stored_share: Vec<u8>,
+    losses: Losses,
     transfers: BTreeMap<PodId, Transfer>,
     table: Table,
     max_callers: BTreeMap<u64, usize>,
@@ -151,6 +154,7 @@ impl LongWindowState {
             claim: None,
             levels: BTreeMap::new(),
             stored_share: Vec::new(),
+            losses: Losses::default(),
             transfers: BTreeMap::new(),
             table: Table::default(),
             max_callers: BTreeMap::new(),
@@ -344,7 +348,8 @@ impl LongWindowState {
         // The usual case is another pod's row. Until this pod has a share, a row under its own id counts as one too.
         if row.writer != self.members.writer() || !self.members.is_active() {
             self.freeze_confirmed(key);
-            return self.table.edit(key, row.writer, is_urgent, |rows| rows.merge(row));
+            self.table.edit(key, row.writer, is_urgent, |rows| rows.merge(row));
+            return self.note_mark(key);
         }
 
         // An earlier owner of this pod's writer id has written more than this pod knew when it took the id over.

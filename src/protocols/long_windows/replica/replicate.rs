@@ -140,6 +140,7 @@ impl LongWindowState {
             self.send_statuses(false);
         }
 
+        self.review_marks(false);
         self.outbox.push_back((from, Message::Ack { span, is_backup: !self.members.view.is_retired, objections }));
     }
 

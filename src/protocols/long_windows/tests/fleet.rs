@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::membership::view::PeerView;
 use crate::protocols::long_windows::key::PodId;
 use crate::protocols::long_windows::{
-    AccountKey, LongWindowState, Message, Outcome, Period, Record, Rejection, Request, Resume, Ticket, View,
+    AccountKey, LogState, LongWindowState, Message, Outcome, Period, Record, Rejection, Request, Resume, Ticket, View,
 };
 use crate::quota::{Timestamp, mix};
 
@@ -33,6 +33,8 @@ pub(super) struct Disk {
     pub(super) node: u64,
     pub(super) records: Vec<Record>,
     pub(super) share: Vec<u8>,
+    /// What the next process finds its log to be like, unless that is whole.
+    pub(super) state: Option<LogState>,
 }
 
 #[derive(Clone)]
@@ -58,6 +60,8 @@ impl Pod {
 #[derive(Clone)]
 pub(super) struct Fleet {
     pub(super) resume: Resume,
+    /// Whether pods stop waiting for those that they have never heard, and a majority needs no witness.
+    pub(super) takes_over: bool,
     pub(super) now: Timestamp,
     pub(super) pods: Vec<Pod>,
     pub(super) network: Vec<(usize, usize, Vec<u8>)>,
@@ -74,8 +78,16 @@ const fn id(pod: usize) -> PodId {
 impl Fleet {
     pub(super) fn new(pods: usize) -> Self {
         let (network, cut, reserved) = Default::default();
-        let mut fleet =
-            Self { resume: Resume::WithWitness, now: START, pods: Vec::new(), network, cut, reserved, bytes: 0 };
+        let mut fleet = Self {
+            resume: Resume::WithWitness,
+            takes_over: false,
+            now: START,
+            pods: Vec::new(),
+            network,
+            cut,
+            reserved,
+            bytes: 0,
+        };
         (0..pods).for_each(|_| _ = fleet.start(&[]));
         fleet.run(2);
         fleet
@@ -107,12 +119,26 @@ impl Fleet {
         self.start_from(self.pods[pod].disk.clone().unwrap())
     }
 
-    fn add(&mut self, log: &[Record], disk: Option<Disk>) -> usize {
+    /// Restarts pods together. They do not hear of the older pods until [`Fleet::heal`].
+    pub(super) fn restart_together(&mut self, pods: &[usize]) -> Vec<usize> {
+        let first = self.pods.len();
+        let new = Vec::from_iter(pods.iter().map(|pod| self.restart(*pod)));
+        new.iter().for_each(|pod| self.pods[*pod].knows_from = first);
+        new
+    }
+
+    pub(super) fn heal(&mut self) {
+        self.cut.clear();
+        self.pods.iter_mut().for_each(|pod| pod.knows_from = 0);
+    }
+
+    fn add(&mut self, log: &[Record], mut disk: Option<Disk>) -> usize {
         let mut replica = LongWindowState::new(id(self.pods.len()), self.now);
         disk.iter().for_each(|disk| replica.restore_share(&disk.share));
         log.iter().for_each(|record| replica.restore(*record, self.now));
-        if let Some(disk) = &disk {
+        if let Some(disk) = &mut disk {
             replica.enable_log();
+            replica.trust_log(disk.state.take().unwrap_or(LogState::Whole), self.now);
             replica.attach(id(self.pods.len()), disk.node);
         }
         replica.wake(self.now);
@@ -139,16 +165,26 @@ impl Fleet {
         let (known, unknown): (Vec<_>, Vec<_>) = listed.partition(|(other, _)| *other >= self.pods[pod].knows_from);
         let node = |pod: &Pod| pod.disk.as_ref().map(|disk| disk.node);
         let has_namesake = known.iter().any(|(_, other)| node(other) == node(&self.pods[pod]));
-        let resume = if has_namesake { Resume::Never } else { self.resume };
+        let listed = 1 + known.len() + unknown.len();
         let peers = known.into_iter().map(|(other, it)| PeerView {
             id: id(other),
             is_leaving: it.life == Life::Leaving,
             is_reachable: it.runs() && !self.cut.contains(&(pod, other)) && !self.cut.contains(&(other, pod)),
         });
+        let peers = Vec::from_iter(peers);
+        let staying = 1 + peers.iter().filter(|peer| peer.is_reachable && !peer.is_leaving).count();
+        let takes_over = self.takes_over && 2 * staying > listed;
+        let resume = match (has_namesake, takes_over) {
+            (true, _) => Resume::Never,
+            (false, true) => Resume::WithoutWitness,
+            (false, false) => self.resume,
+        };
         let is_retired = self.pods[pod].life == Life::Leaving;
         let view = View {
-            peers: peers.collect(),
+            newcomers: peers.iter().map(|peer| peer.id).collect(),
+            peers,
             is_complete: unknown.is_empty(),
+            has_given_up: takes_over,
             is_retired,
             is_roster_acked: true,
             resume,

@@ -1,4 +1,5 @@
 mod codec;
+mod damage;
 mod fleet;
 mod loans;
 mod membership;

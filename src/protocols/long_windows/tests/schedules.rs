@@ -94,11 +94,17 @@ fn run(seed: u64) {
     }
 }
 
+fn has_stored_share(fleet: &Fleet, pod: usize) -> bool {
+    let pod = &fleet.pods[pod];
+    pod.life == Life::Running && pod.disk.as_ref().is_some_and(|disk| !disk.share.is_empty())
+}
+
 /// Replaces and restarts pods while pod 0 is cut off for most of the time. All logs return, so the limit must hold.
 fn outage(seed: u64) {
     let random = &mut Random(mix(seed));
     let mut fleet = Fleet::with_disks(2 + random.below(3) as u64);
-    fleet.resume = random.pick(&[Resume::Alone, Resume::WithWitness]);
+    fleet.resume = random.pick(&[Resume::WithoutWitness, Resume::WithWitness]);
+    fleet.takes_over = random.below(2) == 0;
     let (limit, loss, faults) = (random.pick(&[10, 200, 5_000]), random.pick(&[0, 5, 20]), random.pick(&[1, 3, 10]));
     for _ in 0..2_000 {
         let running = fleet.running();
@@ -126,15 +132,22 @@ fn outage(seed: u64) {
             82..87 => fleet.tick(pod),
             87..95 => fleet.look(pod),
             95 => _ = fleet.quiesce(),
-            96.. if random.below(10) < faults => match random.below(9) {
+            96.. if random.below(10) < faults => match random.below(10) {
                 0 if running.len() < 6 && fleet.pods.len() < 30 => _ = fleet.start_empty(),
                 1 | 2 if pod > 0 && stays && running.len() > 2 => fleet.leave(pod),
                 // A pod that leaves while cut off may be heard all the same, which the guarantee excepts.
-                3 | 4 if !stays && fleet.resume == Resume::Alone => {}
+                3 | 4 if !stays && (fleet.resume == Resume::WithoutWitness || fleet.takes_over) => {}
                 3 | 4 if pod > 0 && fleet.pods.len() < 30 => _ = fleet.restart(pod),
                 5 | 6 => fleet.isolate(&[0]),
-                7 => fleet.cut.retain(|(a, b)| *a != pod && *b != pod),
-                8 => fleet.cut.clear(),
+                7 if running.iter().all(|pod| fleet.pods[*pod].knows_from == 0) => {
+                    fleet.cut.retain(|(a, b)| *a != pod && *b != pod);
+                }
+                8 => fleet.heal(),
+                // Pods without any stored share stop waiting for pod 0, which the guarantee excepts.
+                9 if fleet.pods.len() < 30 && running[1..].iter().all(|pod| has_stored_share(&fleet, *pod)) => {
+                    fleet.isolate(&[0]);
+                    fleet.restart_together(&running[1..]);
+                }
                 _ => {}
             },
             _ => {}
@@ -145,7 +158,7 @@ fn outage(seed: u64) {
             assert!(reserved + available.iter().sum::<u64>() <= limit, "{reserved} and {available:?} of {limit}");
         }
     }
-    fleet.cut.clear();
+    fleet.heal();
     fleet.run(40);
     for pod in fleet.running() {
         assert!(fleet.pods[pod].replica.is_active() && fleet.pods[pod].replica.is_idle());

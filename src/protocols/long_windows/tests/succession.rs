@@ -106,7 +106,7 @@ fn what_a_leaving_pod_does_not_use_of_a_reservation_stays_on_its_side() {
 
 #[test]
 fn after_all_have_stopped_only_a_static_list_lets_them_resume() {
-    for (resume, expected) in [(Resume::Alone, [40, 80]), (Resume::WithWitness, [0, 0])] {
+    for (resume, expected) in [(Resume::WithoutWitness, [40, 80]), (Resume::WithWitness, [0, 0])] {
         let mut fleet = Fleet { resume, ..outage() };
         [1, 2].into_iter().for_each(|pod| stop(&mut fleet, &[pod]));
         let new = [1, 2].map(|pod| fleet.restart(pod));
@@ -117,10 +117,46 @@ fn after_all_have_stopped_only_a_static_list_lets_them_resume() {
 }
 
 #[test]
+fn a_restarted_majority_resumes_its_own_shares_and_no_more() {
+    let mut fleet = Fleet { takes_over: true, ..outage() };
+    let new = fleet.restart_together(&[1, 2]);
+    fleet.run(3);
+    // Without a witness, each counts the other's 10 as spent before the cut, which costs it a third of them.
+    assert_eq!([1, 2].map(|caller| fleet.spend(&new, account(caller), LIMIT)), [34, 80]);
+    assert_eq!(fleet.spend(&[0], account(1), LIMIT), 30);
+}
+
+#[test]
+fn the_replacement_of_a_lost_pod_is_a_witness() {
+    for takes_over in [false, true] {
+        let mut fleet = Fleet { takes_over, ..Fleet::with_disks(2) };
+        fleet.pods[0].life = Life::Crashed;
+        let replacement = fleet.start_empty();
+        fleet.run(3);
+
+        let new = fleet.restart(1);
+        fleet.run(3);
+        assert_eq!(fleet.spend(&[new, replacement], account(1), LIMIT), 60);
+    }
+}
+
+#[test]
+fn a_pod_that_was_declared_dead_resumes_nothing_after_its_peers_have_restarted() {
+    let mut fleet = Fleet { takes_over: true, ..Fleet::with_disks(3) };
+    fleet.pods[2].life = Life::Dead;
+    fleet.run(3);
+    fleet.isolate(&[0]);
+
+    let new = fleet.restart_together(&[1, 2]);
+    fleet.run(3);
+    assert_eq!([fleet.spend(&new, account(1), LIMIT), fleet.spend(&[0], account(1), LIMIT)], [60, 60]);
+}
+
+#[test]
 fn a_snapshot_of_a_disk_gives_no_second_share() {
     let events: [fn(&mut Fleet); 3] = [|_| {}, |fleet| stop(fleet, &[1]), |fleet| _ = fleet.restart(1)];
     for (event, node) in events.into_iter().flat_map(|event| [(event, 1), (event, 99)]) {
-        let mut fleet = Fleet { resume: Resume::Alone, ..outage() };
+        let mut fleet = Fleet { resume: Resume::WithoutWitness, ..outage() };
         let snapshot = Disk { node, ..fleet.pods[1].disk.clone().unwrap() };
         event(&mut fleet);
         fleet.run(3);
@@ -143,7 +179,7 @@ fn a_share_that_was_divided_up_is_not_resumed() {
 #[test]
 fn a_pod_whose_departure_was_heard_does_not_resume_alone() {
     for restarts in [false, true] {
-        let mut fleet = Fleet { resume: Resume::Alone, ..Fleet::with_disks(2) };
+        let mut fleet = Fleet { resume: Resume::WithoutWitness, ..Fleet::with_disks(2) };
         let pod = if restarts { fleet.restart(1) } else { 1 };
         stop(&mut fleet, &[pod]);
         fleet.isolate(&[0]);
@@ -155,7 +191,7 @@ fn a_pod_whose_departure_was_heard_does_not_resume_alone() {
 
 #[test]
 fn pods_that_stop_together_keep_their_shares() {
-    let mut fleet = Fleet { resume: Resume::Alone, ..Fleet::with_disks(3) };
+    let mut fleet = Fleet { resume: Resume::WithoutWitness, ..Fleet::with_disks(3) };
     stop(&mut fleet, &[0, 1, 2]);
     fleet.pods[0].life = Life::Crashed;
     let new = [1, 2].map(|pod| fleet.restart(pod));

@@ -119,6 +119,7 @@ impl World {
             address: replica.slot,
             runs: since_epoch(plan, replica.born)..since_epoch(plan, replica.died.unwrap_or(self.at + 1)),
             has_crashed: replica.died.is_some() && replica.leaving.is_none(),
+            file: crate::judge::File::Whole,
         });
         let stops = self.replicas.iter().filter_map(|replica| replica.leaving);
 
