@@ -141,6 +141,7 @@ pub(crate) enum Canary {
     TakeoverIgnoresBalances,
     TakeoverForgetsDeparted,
     TakeoverForgetsStored,
+    DamageIgnored,
     TakeoverForgetsCallers,
     TakeoverNeverTakesBack,
     ExcessOfAllowed,
@@ -462,6 +463,7 @@ impl Canary {
         (Self::TakeoverIgnoresBalances, "takeover-ignores-balances", "peers seem to hold nothing", "whole-limit"),
         (Self::TakeoverForgetsDeparted, "takeover-forgets-departed", "ended pods' usage is unknown", "whole-limit"),
         (Self::TakeoverForgetsStored, "takeover-forgets-stored", "a state file has no usage", "whole-limit"),
+        (Self::DamageIgnored, "damage-ignored", "a damaged state file counts as a missing one", "whole-limit"),
         (Self::TakeoverForgetsCallers, "takeover-forgets-callers", "callers' reports have no usage", "whole-limit"),
         (Self::TakeoverNeverTakesBack, "takeover-keeps-surplus", "debts are not repaid after a return", "whole-limit"),
         // An excess of a tenth in each term of the judge's first rule.

@@ -101,8 +101,8 @@ impl Reason {
                  delete quotum.state from any state directory, and start them again",
             ),
             Self::UsageLost => (
-                "A pod's quotum.state was damaged, or a pod ended before it passed its usage on. No other pod has this \
-                 window's usage, so the pods take nothing over"
+                "The window's earlier usage is unknown, so the pods take nothing over. A pod's quotum.state was \
+                 damaged, or a pod has ended without passing its usage on, as one with lost_pods: keep does"
                     .into(),
                 "later windows need no action. To count from zero now, stop all pods, delete quotum.state from every \
                  state directory, and start them again",

@@ -30,6 +30,9 @@ impl World {
         let is_created = std::mem::replace(&mut pages.file().is_created, true);
         let mut saved = is_created.then(|| Saved::recover(&pages.file().bytes, boot, limiter.now())).flatten();
 
+        if self.options.canary == Some(Canary::DamageIgnored) {
+            saved.take_if(|saved| !saved.is_whole && !saved.is_of_other_boot);
+        }
         if let Some(saved) = &mut saved {
             match self.options.canary {
                 Some(Canary::SavingsNotStored) => saved.rights.clear(),
