@@ -309,6 +309,20 @@ pub(crate) struct Standing {
     resets_in: Duration,
 }
 
+impl Standing {
+    pub(crate) fn unit(&self) -> &'static str {
+        self.quota.unit()
+    }
+
+    /// Returns the remaining tokens or requests. A budget does not limit them.
+    pub(crate) const fn remaining_count(&self) -> u64 {
+        match self.remaining {
+            Amount::Count(count) => count,
+            Amount::Dollars(_) => u64::MAX,
+        }
+    }
+}
+
 impl From<quotum::Standing> for Standing {
     fn from(standing: quotum::Standing) -> Self {
         Self {

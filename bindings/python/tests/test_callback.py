@@ -551,6 +551,6 @@ def test_an_exception_says_what_is_left_too():
 )
 def test_the_pod_is_told_of_cache_markers_that_litellm_will_add(monkeypatch, params, request_, is_always_on, is_marked):
     monkeypatch.setattr(litellm, "enable_anthropic_prompt_caching", is_always_on, raising=False)
-    bodies = SimpleNamespace(serialize=lambda fields: fields)
+    bodies = SimpleNamespace(serialize=lambda fields, snapshot: fields)
     size = quotum._sizing.Sizer("gpt", request_, MESSAGES, bodies).at(a_deployment("one", **params))
     assert ("cache_control" in size.body) == is_marked

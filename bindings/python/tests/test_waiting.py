@@ -387,7 +387,7 @@ async def behind_own_requests(gateway, who, **more):
 
     running = [gateway.ask(who=who) for _ in range(2)]
     await gateway.until(lambda: len(gateway.received) == 2)
-    gateway.callback.pod = Recording()
+    gateway.callback._admission.pod = Recording()
     third = gateway.ask(who=who, max_completion_tokens=1_100, **more)
     await gateway.until(lambda: third.done() or not all(it.done() for it in decisions))
     return running, third

@@ -102,9 +102,8 @@ class Admission:
                 self._deployments.declare(model_list())
             router = _private.router()
             serving = _private.may_serve(router, data) if router is not None and call_type != _caller_limits.TOOL_CALL else []
-            by_name = {self._deployments.name(deployment): deployment for deployment in serving}
-            # `_limited` also declares those that have changed.
-            limited = self._deployments.limited(serving)
+            listed = self._deployments.listed(serving)
+            by_name, limited = dict(zip(listed.names, serving)), set(listed.limited)
             unlimited = {
                 name: (model_of(one), self._deployments.limits(name).terms)
                 for name, one in by_name.items()
@@ -189,13 +188,13 @@ class Admission:
         _state.journey.set(journey)
         current = journey.enter(call)
         call, deployments = journey.call, journey.call.deployments
-        limited = self._deployments.limited(current)
-        if not limited:
+        listed = self._deployments.listed(current)
+        if not (limited := listed.limited):
             journey.release()
             return deployments
         router, waits = _private.router(), _state.waits.get()
         sizer = self.sizer(model, kwargs, call.messages, not _calls.is_request() and _request_body.are_embedders(deployments))
-        allowed = None if router is None else await _candidates.allowed(router, call)
+        allowed = None if router is None else await _candidates.allowed(router, call, listed.is_interchangeable)
         if allowed == []:
             # LiteLLM will say so itself.
             _state.asked.set((sizer, 1))
@@ -207,7 +206,7 @@ class Admission:
             ]
             if not deployments:
                 raise self._deployments.why_closed(limited[0])
-        for deployment in deployments:
+        for deployment in deployments if listed.has_slots else ():
             self._parallel.lift_own_count(deployment)
         if router is None or not _private.picks_by_weight(router, model, kwargs):
             # It must not wait at a deployment that LiteLLM drops afterwards.
@@ -222,18 +221,19 @@ class Admission:
             if len(room) > 1 or (room and not (waits and journey.falls_back)):
                 _state.asked.set((sizer, len(room)))
                 return [by_name[name] for name in room]
-        levels = _candidates.levels(deployments, kwargs)
+        if deployments is not current:
+            # Only the current settings of a deployment may be declared.
+            listed = self._deployments.listed([journey.current(one) or one for one in deployments])
+        levels = listed.levels(kwargs)
         if not levels:
             # LiteLLM will say so itself.
             return deployments
-        by_name = {self._deployments.name(deployment): deployment for level in levels for deployment in level}
+        by_name = {listed.names[one]: deployments[one] for level in levels for one in level}
         size, alike = await _sizing.with_most_room(
             self.pod, sizer.groups(by_name), list(by_name), _state.asker.get(), journey.has_reserved
         )
-        names = [
-            {name: id_of(deployment) for deployment in level if (name := self._deployments.name(deployment)) in alike}
-            for level in levels
-        ]
+        ids = dict(zip(listed.names, map(id_of, deployments)))
+        names = [{name: ids[name] for one in level if (name := listed.names[one]) in alike} for level in levels]
         attempt = await self._admit(names, size.api, size.body, waits)
         attempt.size = size
         return [by_name[attempt.deployment]]

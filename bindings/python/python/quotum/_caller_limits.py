@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import logging
+import time
 from collections.abc import Mapping, Sequence
 from typing import Any, Literal, NamedTuple
 
@@ -199,6 +200,9 @@ class CallerLimits:
         if not 1 <= seconds <= _DAY:
             self._per_pod(f"limits with a window of {seconds} s")
             return None
+        if not self._pod.is_dry_run:
+            # LiteLLM counts this limit too, in a window that would begin with the caller's first request.
+            _private.align_window(kind, str(descriptor["value"]), int(time.time()) // seconds * seconds, seconds)
         each, field = scope
         values = _split(str(descriptor["value"]), auth, field)
         shown = [_callers.shown_key(values[0]), *values[1:]] if field == "api_key" else values

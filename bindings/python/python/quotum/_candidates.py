@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextvars
 import math
-import random
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -18,7 +17,7 @@ from litellm.integrations.custom_logger import CustomLogger
 
 from . import _private
 
-__all__ = ["Call", "LastFilter", "allowed", "are_interchangeable", "id_of", "levels", "may_fall_back", "order_of"]
+__all__ = ["Call", "LastFilter", "allowed", "are_interchangeable", "id_of", "may_fall_back", "order_of"]
 
 # The settings in which copies of one deployment differ. The choice among those is quotum's own.
 _OWN_SETTINGS = {"id", "api_base", "api_key", "tpm", "rpm", "itpm", "otpm", "tpd", "rpd", "weight", "order", "quotum"}
@@ -104,12 +103,12 @@ def are_interchangeable(deployments: Sequence[Mapping[str, Any]]) -> bool:
     return True
 
 
-async def allowed(router: Any, call: Call) -> list[Any] | None:
+async def allowed(router: Any, call: Call, is_interchangeable: bool) -> list[Any] | None:
     """Returns the deployments that LiteLLM would accept for a call, or None if its router cannot be asked."""
     if len(call.deployments) == 1:
         return call.deployments
     left = call.deployments
-    if not call.is_last or _private.filters_later(router, call.kwargs) or not are_interchangeable(call.deployments):
+    if not call.is_last or _private.filters_later(router, call.kwargs) or not is_interchangeable:
         target = _private.steering(call.kwargs).order
         # A selection returns only its lowest `order`, but a full deployment passes requests on to the next.
         later = sorted({order_of(one) for one in call.deployments} - {math.inf})[1:] if target is None else []
@@ -146,33 +145,3 @@ async def _select(router: Any, call: Call, order: float | None) -> list[Any] | N
     finally:
         _trial.reset(token)
     return selected if trial.has_reached_filter else None
-
-
-def levels(deployments: Sequence[Any], kwargs: Mapping[str, Any]) -> list[list[Any]]:
-    """Returns the deployments in the order in which they are asked: by `order`, and shuffled by weight."""
-    steering = _private.steering(kwargs)
-    left = [deployment for deployment in deployments if id_of(deployment) not in steering.excluded]
-    left = [deployment for deployment in left if id_of(deployment) not in steering.failed] or left
-    if steering.order is not None:
-        left = [deployment for deployment in left if order_of(deployment) == float(steering.order)]
-    by_order: dict[float, list[Any]] = {}
-    for deployment in left:
-        by_order.setdefault(order_of(deployment), []).append(deployment)
-    return [_shuffled(level, steering.weights) for _, level in sorted(by_order.items())]
-
-
-def _shuffled(level: list[Any], own_weights: Mapping[str, Mapping[str, float]]) -> list[Any]:
-    """Returns them in the order in which LiteLLM's `simple-shuffle` would draw them one after another."""
-    if len(level) < 2:
-        return level
-    own = own_weights.get(level[0].get("model_name")) or {}
-    places = [deployment.get("litellm_params") or {} for deployment in level]
-    weights = [own.get(id_of(deployment)) or 0 for deployment in level]
-    for metric in ("weight", "rpm", "tpm"):
-        if any(weights):
-            break
-        weights = [place.get(metric) or 0 for place in places]
-    # Each draws when its turn comes, the heavier the sooner: the first of them is drawn by weight, and so is the first of
-    # those that are left. What weighs nothing comes last.
-    turns = [(random.expovariate(weight) if weight > 0 else math.inf, random.random()) for weight in weights]
-    return [level[number] for number in sorted(range(len(level)), key=turns.__getitem__)]

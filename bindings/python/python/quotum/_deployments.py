@@ -11,7 +11,6 @@ from typing import Any
 
 from . import (
     _callers,
-    _candidates,
     _declarations,
     _middleware,
     _notices,
@@ -24,12 +23,16 @@ from . import (
 )
 from ._candidates import id_of
 from ._denied import Denied
+from ._deployment_list import DeploymentList
 from ._limits import NO_LIMITS, DeploymentLimits, declaration_of, limits_of, model_list
 from ._quotum import Pod
 
 __all__ = ["Deployments"]
 
 _log = logging.getLogger("quotum")
+
+# How many lists of deployments are remembered. Clients choose the names that a wildcard's copies have.
+_MAX_LISTS = 1_024
 
 
 class Deployments:
@@ -43,6 +46,8 @@ class Deployments:
         self.declaring = threading.RLock()
         self._deletions = _watch.Deletions()
         self._names: dict[str, str] = {}
+        # The latest list with each sequence of ids, since the last declaration.
+        self._lists: dict[tuple[Any, ...], DeploymentList] = {}
         # The deployments that get no traffic, because they have a limit of 0 or an invalid setting.
         self.closed: set[str] = set()
         self.is_declared = False
@@ -51,7 +56,7 @@ class Deployments:
         """Declares the models that have changed, and returns all deployments."""
         with self.declaring:
             deployments = model_list()
-            self._parallel.refresh()
+            self._refresh_default()
             limits = {self.name(one): limits_of(one, self._parallel) for one in deployments}
             deleted = self._deletions.after_poll(limits)
             for name in deleted:
@@ -130,21 +135,39 @@ class Deployments:
         self._reporter.blocked = (self._reporter.blocked - limits.keys()) | paused | self._declared.problems.keys()
         self.closed = set() if self.pod.is_dry_run else self._reporter.blocked
         self._limits.update(limits)
+        self._lists = {}
         self.is_declared = True
 
-    def limited(self, deployments: Iterable[Mapping[str, Any]]) -> list[str]:
-        """Returns the names of those that have limits, once the pod knows all of them as they are."""
-        names = []
-        self._parallel.refresh()
-        for deployment in deployments:
-            name = self.name(deployment)
-            limits = limits_of(deployment, self._parallel)
-            if self._limits.get(name) != limits:
-                self.declare([*model_list(), deployment])
-                limits = self._limits[name]
-            if limits.is_limited():
-                names.append(name)
-        return names
+    def listed(self, deployments: Sequence[Any]) -> DeploymentList:
+        """Returns what follows from these deployments, once the pod knows all of them as they are."""
+        self._refresh_default()
+        ids = tuple(map(id_of, deployments))
+        if (known := self._lists.get(ids)) is not None and known.describes(deployments):
+            return known
+
+        # The lock keeps a declaration in another thread from outdating the list before it is stored.
+        with self.declaring:
+            names = [self._declare_if_changed(deployment) for deployment in deployments]
+            limited = [name for name in names if self.limits(name).is_limited()]
+            if len(self._lists) >= _MAX_LISTS:
+                self._lists = {}
+            found = self._lists[ids] = DeploymentList(deployments, names, limited, self.has_slots(names))
+            return found
+
+    def _declare_if_changed(self, deployment: Mapping[str, Any]) -> str:
+        """Returns the deployment's name."""
+        name = self.name(deployment)
+        if self._limits.get(name) != limits_of(deployment, self._parallel):
+            self.declare([*model_list(), deployment])
+        return name
+
+    def _refresh_default(self) -> None:
+        if self._parallel.refresh():
+            self._lists = {}
+
+    def limited(self, deployments: Sequence[Any]) -> list[str]:
+        """Returns the names of those that have limits."""
+        return self.listed(deployments).limited
 
     def usable(self, deployments: Sequence[Any]) -> dict[str, Any]:
         """Returns the deployments of a synchronous call by name, or nothing if none has limits."""
@@ -157,11 +180,9 @@ class Deployments:
 
     def open_levels(self, deployments: Sequence[Any]) -> list[dict[str, Any]]:
         """Returns deployments by name in the order in which they are asked, without the closed ones."""
-        self.limited(deployments)
-        return [
-            {name: one for one in level if (name := self.name(one)) not in self.closed}
-            for level in _candidates.levels(deployments, {})
-        ]
+        listed = self.listed(deployments)
+        names = listed.names
+        return [{names[one]: deployments[one] for one in level if names[one] not in self.closed} for level in listed.levels({})]
 
     def name(self, deployment: Mapping[str, Any]) -> str:
         """Returns the name that all pods have for a deployment.
@@ -219,7 +240,9 @@ class Deployments:
             deployment = {"model_name": kwargs.get("model"), "litellm_params": kwargs, "model_info": kwargs["model_info"]}
             if not limits_of(deployment, self._parallel).is_limited():
                 return None
-        return self.name(deployment) if self.limited([deployment]) else None
+        self._refresh_default()
+        name = self._declare_if_changed(deployment)
+        return name if self.limits(name).is_limited() else None
 
     def why_closed(self, name: str) -> Denied:
         if (problem := self._declared.problems.get(name)) and not self.limits(name).is_paused():

@@ -55,18 +55,18 @@ class Endings:
                 if has_further_rounds
                 else _settlement.usage_of_response(response)
             )
+            tokens = _unreserved.tokens_of(usage)
             if attempt is not None and _private.is_from_cache(response):
                 self.pod.ended(attempt.number, "unsent")
             elif attempt is not None:
                 self.tell(attempt, response)
-                _settlement.settle_deployment(self.pod, attempt.number, usage)
+                if _settlement.settle_deployment(self.pod, attempt.number, tokens):
+                    _private.carry(request_data, _settlement.SETTLED, attempt.number)
             if payment is not None and not runs_model:
                 _caller_limits.end(self.pod, payment.held, "rejected")  # A stored response repeats its earlier usage.
-            elif payment is not None and _settlement.settle_callers(self.pod, payment.held, usage):
+            elif payment is not None and _settlement.settle_callers(self.pod, payment.held, tokens):
                 payment.is_used = True
-            elif (
-                payer_of_round is not None and not _private.is_from_cache(response) and (tokens := _unreserved.tokens_of(usage))
-            ):
+            elif payer_of_round is not None and not _private.is_from_cache(response) and tokens:
                 payer_of_round.charge_round(tokens)
                 # The round's own success event, if it has one, must not charge the caller again.
                 _private.carry(request_data, PAYING, _private.carried(_private.log_entry(request_data), PAYING) or ())
@@ -214,9 +214,10 @@ class Endings:
                         logged.get("call_type"),
                         name,
                     )
-            _settlement.settle_logged_deployment(self.pod, kwargs, response_obj)
-            _settlement.settle_logged_callers(self.pod, kwargs, response_obj)
-            self._reporter.served(self._name_in_event(kwargs), kwargs, response_obj)
+            tokens = _unreserved.tokens_of(_settlement.usage_of_event(kwargs, response_obj))
+            _settlement.settle_logged_deployment(self.pod, kwargs, response_obj, tokens)
+            _settlement.settle_logged_callers(self.pod, kwargs, response_obj, tokens)
+            self._reporter.served(self._name_in_event(kwargs), kwargs, tokens)
         except Exception:
             _log.exception("Cannot read the token usage of a response. Its full reservation stays charged.")
 

@@ -23,6 +23,7 @@ _EXEMPT = {"get", "list", "retrieve", "delete", "cancel", "status", "count"}
 _EXEMPT_CALLS = {"afile_content", "avideo_content", "avector_store_file_content"}
 
 
+@functools.lru_cache(maxsize=256)
 def takes_slot(call_type: str) -> bool:
     """Whether a call needs a slot. Counting tokens and reading, cancelling or deleting a stored resource do not."""
     words = {*call_type.split("_"), *call_type.removeprefix("a").split("_")}
@@ -43,10 +44,12 @@ class ParallelLimits:
         # LiteLLM's counters whose limit is turned off.
         self._lifted: set[Any] = set()
 
-    def refresh(self) -> None:
-        """Reads the router's default again, if it applies to the fleet."""
+    def refresh(self) -> bool:
+        """Reads the router's default again, if it applies to the fleet. Returns whether it has changed."""
+        before = self._default
         if self._is_fleet:
             self._read_default()
+        return bool(self._default != before)
 
     def _read_default(self) -> None:
         router = _private.router()

@@ -29,6 +29,7 @@ from . import _routers
 from ._shutdown import let_uvicorn_return
 
 __all__ = [
+    "align_window",
     "allows_fallback",
     "at_fallback",
     "caller_limits",
@@ -310,6 +311,30 @@ def _named(everything: Sequence[Any], model: str) -> list[Any]:
     return [one for one in everything if model in names(one)] or [one for one in everything if matches(one)]
 
 
+class _Searches:
+    """The results of `_named`, for as long as the router has an equal list. LiteLLM replaces a deployment to rename it."""
+
+    def __init__(self, everything: list[Any]) -> None:
+        self.everything = everything
+        # The number is bounded, because clients choose the names that match a wildcard.
+        self.named = functools.lru_cache(maxsize=1_024)(self._positions)
+
+    def _positions(self, model: str) -> list[int]:
+        found = set(map(id, _named(self.everything, model)))
+        return [position for position, one in enumerate(self.everything) if id(one) in found]
+
+
+_searches = _Searches([])
+
+
+def _search(everything: list[Any], model: str) -> list[Any]:
+    global _searches
+    searches = _searches
+    if searches.everything != everything:
+        searches = _searches = _Searches(everything)
+    return [everything[position] for position in searches.named(model)]
+
+
 def _may_serve(router: Any, settings: Any, resolve: Callable[[str], Any], request: Mapping[str, Any]) -> list[Any]:
     from litellm.router_utils.fallback_event_handlers import get_fallback_model_group
 
@@ -328,7 +353,7 @@ def _may_serve(router: Any, settings: Any, resolve: Callable[[str], Any], reques
             pending.append(resolve(model) or model)
             pending += [to for rule in rules if rule for to in get_fallback_model_group(rule, model)[0] or ()]
     everything = deployments(router)
-    return [one for model in {resolve(model) or model for model in models} for one in _named(everything, model)]
+    return [one for model in {resolve(model) or model for model in models} for one in _search(everything, model)]
 
 
 # The deployments of a request's model and of all its fallbacks.
@@ -363,7 +388,7 @@ def _fallback_groups(
     visit(str(request.get("model")), next(depth for depth in depths if depth is not None))
     reached = next((index for index, model in enumerate(models) if after in (model, resolve(model))), 0)
     everything = deployments(router)
-    return {model: _named(everything, resolve(model) or model) for model in models[reached + 1 :]}
+    return {model: _search(everything, resolve(model) or model) for model in models[reached + 1 :]}
 
 
 # The fallbacks that LiteLLM tries for a request after one of its models, in that order, each with its deployments.
@@ -490,6 +515,41 @@ async def caller_limits(auth: Any, request: Mapping[str, Any], call_type: str) -
         _no_descriptors.give_up([type(error).__name__])
         return None
 
+
+def _align_in_store(kind: str, value: str, start: int, seconds: int) -> None:
+    limiter, module = _limiter()
+    store, scope = limiter.rate_limits, module.RateLimitScope(kind, value)
+    if not store.has_redis:
+        counters = [scope.counter("requests"), scope.counter("tokens")]
+        _align(store.local([scope.window])[0], start, scope.window, counters, functools.partial(store.set_local, ttl=seconds))
+
+
+def _align_in_cache(kind: str, value: str, start: int, seconds: int) -> None:
+    limiter = _limiter()[0]
+    if hasattr(limiter, "rate_limits"):
+        raise LookupError("the counters are no longer in the cache")
+    cache = limiter.internal_usage_cache.dual_cache
+    if cache.redis_cache is None:
+        window, *counters = (f"{{{kind}:{value}}}:{name}" for name in ("window", "requests", "tokens"))
+        memory = cache.in_memory_cache
+        _align(memory.get_cache(window), start, window, counters, functools.partial(memory.set_cache, ttl=seconds))
+
+
+def _align(began: Any, start: int, window: Any, counters: Sequence[Any], write: Callable[[Any, Any], None]) -> None:
+    if began is None or int(began) < start:
+        for counter in counters:
+            write(counter, 0)
+    if began is None or int(began) != start:
+        write(window, str(start))
+
+
+# Makes the window in which LiteLLM's limiter counts a caller in this process begin at a given second.
+align_window = _Question(
+    "LiteLLM's own count of a caller on one pod can reject a request that fits into the fleet's new window",
+    lambda kind, value, start, seconds: None,
+    _align_in_store,
+    _align_in_cache,
+)
 
 token_rate_limit_type: _Question[str] = _Question(
     "limits of callers count input and output tokens, whatever token_rate_limit_type says",

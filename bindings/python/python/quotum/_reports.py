@@ -68,7 +68,7 @@ class Reporter:
         if deployment in self.blocked:
             self._report(deployment, {"event": "blocked"})
 
-    def served(self, deployment: str, event: MutableMapping[str, Any], response: Any) -> None:
+    def served(self, deployment: str, event: MutableMapping[str, Any], tokens: _unreserved.Tokens | None) -> None:
         """Counts a success event, unless it repeats earlier usage. LiteLLM logs some calls twice, and some failures too."""
         logged = event.get("standard_logging_object") or {}
         response_id = str(logged.get("id"))
@@ -76,7 +76,7 @@ class Reporter:
             return
         event[_COUNTED] = response_id
 
-        prompt, cached, completion, _ = _unreserved.tokens_of(_settlement.usage_of_event(event, response)) or (0, 0, 0, 0)
+        prompt, cached, completion, _ = tokens or (0, 0, 0, 0)
         metadata = logged.get("metadata") or {}
         team = _team(metadata.get("user_api_key_team_alias"), metadata.get("user_api_key_team_id"))
         usage = {"input": prompt, "cached_input": cached, "output": completion, "usd": logged.get("response_cost")}

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import marshal
 from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import litellm
 
 from . import _private
 from ._quotum import Body
 
-__all__ = ["Cache", "are_embedders", "fields_of", "of_call", "own_fields"]
+__all__ = ["Cache", "are_embedders", "fields_of", "of_call", "own_fields", "snapshot_of"]
 
 # The fields of OpenAI's and Anthropic's APIs.
 _FIELDS = (
@@ -22,28 +22,42 @@ _FIELDS = (
 
 # The arguments with which LiteLLM adds Anthropic's `cache_control` to a call's messages.
 _ADDS_CACHE_MARKERS = ("cache_control_injection_points", "enable_prompt_caching")
+_OWN_FIELDS = frozenset(_FIELDS + _ADDS_CACHE_MARKERS)
 
 # Where Gemini and Bedrock keep their output settings, and OpenAI's names for those.
 _SETTINGS = ("config", "generationConfig", "generation_config", "inferenceConfig")
 _OUTPUT_NAMES = {"maxoutputtokens": "max_tokens", "maxtokens": "max_tokens", "candidatecount": "n"}
 
 
+class _Serialized(NamedTuple):
+    model: str
+    snapshot: bytes
+    body: Body
+
+
 class Cache:
     """The body that one call's hooks share, unless a guardrail or another hook changes the call in between."""
 
     def __init__(self) -> None:
-        self._latest: tuple[bytes, Body] | None = None
+        self._latest: _Serialized | None = None
 
-    def serialize(self, fields: dict[str, Any]) -> Body:
-        try:
-            # This copies text without escaping it, which is many times faster than JSON. Later versions of the format
-            # depend on reference counts.
-            snapshot = marshal.dumps(fields, 2)
-        except ValueError:
-            return Body(fields)  # A Python object may have changed unnoticed.
-        if self._latest is None or self._latest[0] != snapshot:
-            self._latest = snapshot, Body(fields)
-        return self._latest[1]
+    def serialize(self, fields: dict[str, Any], snapshot: bytes | None) -> Body:
+        """`snapshot` is the result of `snapshot_of`. Without one, a Python object may have changed unnoticed."""
+        if snapshot is None:
+            return Body(fields)
+        if self._latest is None or self._latest.model != fields["model"] or self._latest.snapshot != snapshot:
+            self._latest = _Serialized(fields["model"], snapshot, Body(fields))
+        return self._latest.body
+
+
+def snapshot_of(fields: dict[str, Any]) -> bytes | None:
+    """Returns a copy of all fields but the model, or None if they have other objects than those of JSON."""
+    try:
+        # This copies text without escaping it, which is many times faster than JSON. Later versions of the format depend on
+        # reference counts.
+        return marshal.dumps({**fields, "model": ""}, 2)
+    except ValueError:
+        return None
 
 
 def of_call(model: str, kwargs: Mapping[str, Any], messages: list[Any] | None, embeds: bool = False) -> tuple[str, Body]:
@@ -55,8 +69,8 @@ def of_call(model: str, kwargs: Mapping[str, Any], messages: list[Any] | None, e
 def own_fields(deployment: Mapping[str, Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the fields that LiteLLM's router adds to a call from a deployment's parameters, such as `max_tokens`."""
     params = deployment.get("litellm_params") or {}
-    fields = _FIELDS + _ADDS_CACHE_MARKERS
-    return {field: params[field] for field in fields if params.get(field) is not None and kwargs.get(field) is None}
+    fields = sorted(_OWN_FIELDS.intersection(params))
+    return {field: params[field] for field in fields if params[field] is not None and kwargs.get(field) is None}
 
 
 def fields_of(model: str, kwargs: Mapping[str, Any], messages: list[Any] | None, embeds: bool) -> tuple[str, dict[str, Any]]:

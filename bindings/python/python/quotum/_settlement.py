@@ -18,11 +18,13 @@ import httpx
 from . import _caller_limits, _in_flight, _payment, _private, _unreserved
 from ._quotum import HeldSlot, Pod
 from ._sizing import Size
+from ._unreserved import Tokens
 
 __all__ = [
     "FAILED_STREAMS",
     "LEARNS",
     "PAYING",
+    "SETTLED",
     "STASH",
     "STREAMED_ROUNDS",
     "Attempt",
@@ -45,6 +47,8 @@ __all__ = [
 STASH = "quotum_reservation"
 _ROUNDS = "quotum_rounds"
 PAYING = "quotum_paying"
+# The number of the reservation that a response has settled already.
+SETTLED = "quotum_settled"
 # Carried if the deployment names its provider, whose headers are then read.
 LEARNS = "quotum_learns"
 # The reported usage, or None, of each of the call's streams that has failed and has been settled.
@@ -132,20 +136,22 @@ def is_of_failed_stream(event: Mapping[str, Any], response: Any) -> bool:
     return tokens is not None and tokens in reports
 
 
-def settle_deployment(pod: Pod, number: int, usage: Any) -> bool:
-    """Settles a deployment's reservation. Returns False, and leaves it open, if the usage is empty."""
-    return pod.answered(number, json.dumps({"usage": usage}, default=_fields))
-
-
-def settle_callers(pod: Pod, paying: Sequence[_caller_limits.Held], usage: Any) -> bool:
-    """Settles a caller's reservations. Returns False if there are none, or if the usage is empty."""
-    tokens = _unreserved.tokens_of(usage) if paying else None
+def settle_deployment(pod: Pod, number: int, tokens: Tokens | None) -> bool:
+    """Settles a deployment's reservation. Returns False, and leaves it open, if there is no usage."""
     if tokens is not None:
-        _caller_limits.settle(pod, paying, *tokens)
+        prompt, cached, completion, total = tokens
+        pod.used(number, prompt, completion, total, cached)
     return tokens is not None
 
 
-def settle_logged_deployment(pod: Pod, event: Mapping[str, Any], response: Any) -> None:
+def settle_callers(pod: Pod, paying: Sequence[_caller_limits.Held], tokens: Tokens | None) -> bool:
+    """Settles a caller's reservations. Returns False if there are none, or if there is no usage."""
+    if tokens is not None:
+        _caller_limits.settle(pod, paying, *tokens)
+    return bool(paying) and tokens is not None
+
+
+def settle_logged_deployment(pod: Pod, event: Mapping[str, Any], response: Any, tokens: Tokens | None) -> None:
     """Settles the deployment's reservations that a success event carries."""
     number = _private.carried(event, STASH)
     if number is None:
@@ -162,7 +168,7 @@ def settle_logged_deployment(pod: Pod, event: Mapping[str, Any], response: Any) 
     if has_streamed_rounds:
         return
 
-    if settle_deployment(pod, number, usage_of_event(event, response)):
+    if _private.carried(event, SETTLED) == number or settle_deployment(pod, number, tokens):
         # If the usage is the sum of all rounds, the earlier ones count only as requests.
         rounds = _private.carried(event, _ROUNDS) or ()
         for earlier in rounds if _private.sums_rounds() else ():
@@ -173,22 +179,21 @@ def settle_logged_deployment(pod: Pod, event: Mapping[str, Any], response: Any) 
         pod.unreported(number, _choices(response))
 
 
-def settle_logged_callers(pod: Pod, event: Mapping[str, Any], response: Any) -> None:
+def settle_logged_callers(pod: Pod, event: Mapping[str, Any], response: Any, tokens: Tokens | None) -> None:
     """Settles the caller's reservations that a success event carries."""
     if _private.carried(event, STREAMED_ROUNDS):
         return
 
     paying = _private.carried(event, PAYING) or ()
     payment = _payment.find(paying)
-    usage = usage_of_event(event, response)
 
     has_hung_up = _private.has_hung_up(event) and not _is_cached(event)
     if has_hung_up and payment is None:
         _caller_limits.end(pod, paying, "unreported")
     elif has_hung_up and payment is not None and not payment.has_final_usage(response):
         # LiteLLM may have counted only the text that it received.
-        payment.charge_unfinished(_unreserved.tokens_of(usage), Pod.text_bytes(_choices(response)))
-    elif not settle_callers(pod, paying, usage):
+        payment.charge_unfinished(tokens, Pod.text_bytes(_choices(response)))
+    elif not settle_callers(pod, paying, tokens):
         call_type = (event.get("standard_logging_object") or {}).get("call_type")
         has_generated = _caller_limits.generates_text(call_type) and not _is_cached(event)
         _caller_limits.end(pod, paying, "unreported" if has_generated else "rejected")

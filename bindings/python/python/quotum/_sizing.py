@@ -7,7 +7,6 @@ else shows only in the last hook, which reserves again if the request has grown.
 from __future__ import annotations
 
 import json
-import marshal
 import math
 import time
 from collections import OrderedDict
@@ -45,27 +44,21 @@ class Size:
         self._fields = fields
         self._bodies = bodies
         self._body: Body | None = None
-        self.length = _length({**fields, "model": ""})
+        self._snapshot = _request_body.snapshot_of(fields)
+        self.length = len(self._snapshot or repr({**fields, "model": ""}))
         # Zero if the request has no maximum.
         self.maximum = _largest(fields, _MAXIMUMS) * (_largest(fields, _CHOICES) or 1)
 
     @property
     def body(self) -> Body:
         if self._body is None:
-            self._body = self._bodies.serialize(self._fields)
+            self._body = self._bodies.serialize(self._fields, self._snapshot)
         return self._body
 
     def exceeds(self, reserved: Size) -> bool:
         # The arguments of an unknown API include the deployment's address and similar ones, which cost no tokens.
         has_more_text = self.length > reserved.length and self.api not in ("other", "rerank")
         return has_more_text or self.maximum > reserved.maximum
-
-
-def _length(fields: dict[str, Any]) -> int:
-    try:
-        return len(marshal.dumps(fields, 2))
-    except ValueError:
-        return len(repr(fields))
 
 
 def _largest(fields: Mapping[str, Any], names: Iterable[str]) -> int:

@@ -143,10 +143,11 @@ class SentAttempt:
         self._is_over = True
 
         usage = self._read_usage()
-        if self._number is not None and not _settlement.settle_deployment(self._pod, self._number, usage):
+        tokens = _unreserved.tokens_of(usage)
+        if self._number is not None and not _settlement.settle_deployment(self._pod, self._number, tokens):
             self._pod.ended(self._number, "unreported")
         if self._payment is not None:
-            self._payment.settle_round(_unreserved.tokens_of(usage))
+            self._payment.settle_round(tokens)
 
     def _failed_streams(self) -> tuple[_unreserved.Tokens | None, ...]:
         return _private.carried(self._event, _settlement.FAILED_STREAMS) or ()

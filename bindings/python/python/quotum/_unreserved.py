@@ -10,7 +10,7 @@ from typing import Any
 from . import _caller_limits, _parallel, _private
 from ._quotum import Pod
 
-__all__ = ["auth", "charge_caller", "charge_deployment", "has_run_model", "tokens_of"]
+__all__ = ["Tokens", "auth", "charge_caller", "charge_deployment", "has_run_model", "tokens_of"]
 
 # Prompt, cached, completion and total tokens.
 Tokens = tuple[int, int, int, int]

@@ -13,6 +13,9 @@ use super::json;
 use super::message::Request;
 use crate::process::lock;
 
+/// The size up to which tokenizing a body costs less than asking whether that is needed.
+const SMALL_BODY: usize = 4_096;
+
 /// A request's JSON, and its latest measurement.
 #[pyclass(name = "Body", module = "quotum", frozen)]
 pub(crate) struct Body {
@@ -54,6 +57,14 @@ impl Body {
 }
 
 impl Body {
+    /// Returns whether it saves time to ask for a reservation before the body is counted with these tokenizers.
+    pub(super) fn may_skip_count(&self, tokenizers: &[Tokenizer]) -> bool {
+        let measured = lock(&self.measured);
+        let counted = measured.as_ref().map_or(&[][..], |known| &known.tokenizers);
+        let is_missing = |tokenizer: &Tokenizer| *tokenizer != Tokenizer::Bytes && !counted.contains(tokenizer);
+        self.json.len() > SMALL_BODY && tokenizers.iter().any(is_missing)
+    }
+
     /// Returns a request with the body's sizes, by at least these tokenizers.
     ///
     /// # Errors

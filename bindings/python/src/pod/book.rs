@@ -15,7 +15,7 @@ use quotum::layer::admission::deployment::Deployment;
 use quotum::layer::admission::metrics::Metrics;
 use quotum::layer::admission::selector::{Granted, Rejection, Selector};
 use quotum::layer::parts::{CallerEstimates, Charge, Observation, Owner, Settle};
-use quotum::layer::{Observer, Reserve};
+use quotum::layer::{Observer, Reserve, Tokenizer};
 use quotum::ledger::{UsageSnapshot, WindowLength};
 use quotum::telemetry::Trouble;
 use quotum::{Builder, Claim, Handle, Limiter, Slot, Unit};
@@ -280,6 +280,13 @@ impl Book {
             Candidate { id, deployment: Arc::clone(deployment) }
         };
         request.levels.iter().map(|level| level.iter().map(&candidate).collect()).collect()
+    }
+
+    /// Returns whether a request's prompt has not been tokenized, although its count can change what is reserved.
+    pub(super) fn needs_count(&self, request: &Request) -> bool {
+        let needs =
+            |candidate: &Candidate<'_>| candidate.deployment.meter.tokenizer_for(&request.call()) != Tokenizer::Bytes;
+        request.is_uncounted && self.candidates(request).iter().flatten().any(needs)
     }
 
     /// Marks all of this pod's currently spendable quota as used. The worker that ran the limiter before died without

@@ -4,6 +4,7 @@
 //! The owner (the worker that runs the pod's limiter) reserves for other workers with the same code as for itself. A
 //! reservation that is not settled, because its worker died or forgot it, stays charged.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -248,4 +249,18 @@ fn settle(mut charge: Charge, outcome: Outcome) {
 
 pub(super) fn standings(limiter: &Limiter, target: Target) -> Reply {
     target.find(limiter).map_or_else(Reply::Wrong, |source| Reply::Standings(source.standings()))
+}
+
+/// Replies with what is left of each target. An unknown target has no units.
+pub(super) fn remaining(limiter: &Limiter, targets: Vec<Target>) -> Reply {
+    let of_target = |target: Target| {
+        let standings = target.find(limiter).map(|source| source.standings()).unwrap_or_default();
+        let mut least = BTreeMap::new();
+        for standing in standings {
+            let left = least.entry(standing.unit().to_owned()).or_insert(u64::MAX);
+            *left = standing.remaining_count().min(*left);
+        }
+        least
+    };
+    Reply::Remaining(targets.into_iter().map(of_target).collect())
 }

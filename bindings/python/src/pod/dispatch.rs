@@ -142,6 +142,10 @@ impl Shared {
         slots.opened(needs_slot).await;
 
         match ask {
+            WorkerRequest::Reserve(request) | WorkerRequest::Room(request) if book.needs_count(&request) => {
+                Reply::NeedsCount
+            }
+            WorkerRequest::Remaining(targets) => direct::remaining(&book.limiter(), targets),
             WorkerRequest::Reserve(request) => book.reserve(request, worker).await,
             WorkerRequest::Pay { request, payers } => book.reserve_for_callers(request, payers, worker).await,
             WorkerRequest::Room(request) => book.with_capacity_for(request).await,

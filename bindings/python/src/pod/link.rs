@@ -12,7 +12,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::sync::{mpsc, oneshot};
 
-use super::message::{Numbered, Refusal, Reply, WorkerRequest};
+use super::message::{NO_REPLY, Numbered, Refusal, Reply, WorkerRequest};
 use crate::poison::IgnorePoison;
 
 /// A connection to the worker that runs the pod's limiter. Cheap to clone.
@@ -70,8 +70,10 @@ pub(super) fn open(stream: UnixStream) -> (Link, impl Future<Output = ()>) {
 
     let (reader, mut writer) = stream.into_split();
     let writing = tokio::spawn(async move {
-        while let Some(ask) = unwritten.recv().await {
-            if writer.write_all(ask.line().as_bytes()).await.is_err() {
+        let mut queued = Vec::new();
+        while unwritten.recv_many(&mut queued, MAX_PENDING).await > 0 {
+            let lines: String = queued.drain(..).map(|ask| ask.line()).collect();
+            if writer.write_all(lines.as_bytes()).await.is_err() {
                 break;
             }
         }
@@ -119,11 +121,10 @@ impl Link {
         reply.await.ok()?.reply.take()
     }
 
-    /// Sends a request without waiting for the reply.
+    /// Sends a request that gets no reply.
     pub(super) fn send(&self, ask: WorkerRequest) {
-        let number = self.next.fetch_add(1, Ordering::Relaxed);
         // Sending fails only if the worker that ran the limiter is gone, along with the state that this message would
         // update.
-        let _ = self.requests.send(Numbered { number, body: ask });
+        let _ = self.requests.send(Numbered { number: NO_REPLY, body: ask });
     }
 }

@@ -17,7 +17,7 @@ use super::book::Book;
 use super::greeting::{self, Peer};
 use super::message::Call;
 use super::message::RETRY_DELAY;
-use super::message::{Numbered, Reply, WorkerRequest};
+use super::message::{NO_REPLY, Numbered, Reply, WorkerRequest};
 use super::shared::Shared;
 use crate::poison::IgnorePoison;
 
@@ -122,7 +122,9 @@ async fn read_requests(
                 _ = cancelled => Reply::Done,
             };
             // Sending fails only if the worker has disconnected.
-            let _ = replies.send(Numbered { number, body }).await;
+            if number != NO_REPLY {
+                let _ = replies.send(Numbered { number, body }).await;
+            }
             number
         };
 

@@ -106,6 +106,8 @@ pub(crate) struct Request {
     /// The model in the request's body, or empty if that is unknown.
     pub(crate) model: String,
     pub(crate) prompts: Prompts,
+    /// Whether the prompt has not been tokenized yet. If its count matters, the reply is [`Reply::NeedsCount`].
+    pub(crate) is_uncounted: bool,
     /// The request's `max_tokens` per choice, if set.
     pub(crate) cap: Option<u64>,
     pub(crate) choices: u64,
@@ -197,6 +199,9 @@ pub(crate) struct Unreserved {
     pub(crate) tokens: [u64; 4],
 }
 
+/// The number of a request whose worker wants no reply.
+pub(crate) const NO_REPLY: u64 = u64::MAX;
+
 /// A request from a worker process to the one that runs the pod's limiter.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -211,6 +216,8 @@ pub(crate) enum WorkerRequest {
     },
     /// Queries which of the request's deployments have capacity now.
     Room(Request),
+    /// Queries what the fleet has left of each of these limits.
+    Remaining(Vec<Target>),
     Settle {
         id: u64,
         end: End,
@@ -291,6 +298,10 @@ pub(crate) enum Reply {
         slot: Option<u64>,
     },
     Standings(Vec<Standing>),
+    /// For each limit that was asked for, the least that is left of its quotas in each unit.
+    Remaining(Vec<BTreeMap<String, u64>>),
+    /// The request must be sent again with its prompt's count.
+    NeedsCount,
     Ready(bool),
     Refused(Refusal),
     Room(Vec<String>),

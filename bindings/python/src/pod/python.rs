@@ -22,8 +22,8 @@ use super::book::Book;
 use super::declared;
 use super::lease::Lease;
 use super::member::not_reserved;
-use super::message::{Call, SlotTarget, StoppedStream, Target};
 use super::message::{End, OWNER_WORKER, Outcome, Payer, Reply, Request, Unreserved, WorkerRequest};
+use super::message::{SlotTarget, StoppedStream, Target};
 use super::report::Report as RequestReport;
 use super::scratch::Worker;
 use super::shared::{LEFT, Role, Shared};
@@ -31,7 +31,6 @@ use crate::background::{self, Pending};
 use crate::denied::denied;
 use crate::poison::IgnorePoison;
 use crate::process::lock;
-use crate::quota::Standing;
 use crate::settings::{self, JoinArguments, Settings};
 use crate::slot::{AnySlot, HeldSlot};
 
@@ -187,8 +186,8 @@ impl Pod {
                 validate()?;
                 // Loading a vocabulary is too slow for the request path. It happens with the GIL held, because a process
                 // that was forked meanwhile would wait for it forever.
-                for tokenizer in shared.tokenizers(|_| true) {
-                    tokenizer.load();
+                for one in &declared {
+                    one.tokenizer.load();
                 }
                 shared.start(Worker::default())?;
                 *started = Some(pid);
@@ -228,7 +227,13 @@ impl Pod {
         let waited_for_caller = Duration::try_from_secs_f64(waited_for_caller).unwrap_or_default();
         self.submit(py, levels, api, body, move |request| {
             let request = Request { waits, waited, waited_for_caller, ..request };
-            WorkerRequest::Reserve(Request { class: priority, caller, paid, is_probe, ..request })
+            WorkerRequest::Reserve(Request {
+                class: priority.clone(),
+                caller: caller.clone(),
+                paid,
+                is_probe,
+                ..request
+            })
         })
     }
 
@@ -261,10 +266,15 @@ impl Pod {
         let undeclared = serde_json::from_str(undeclared).map_err(|error| PyValueError::new_err(error.to_string()))?;
         let waited = Duration::try_from_secs_f64(waited).unwrap_or_default();
 
-        self.submit(py, Vec::from_iter(deployments), api, body, move |request| WorkerRequest::Pay {
-            request: Request { undeclared_waits, undeclared, waits, is_probe, waited, ..request },
-            payers,
-        })
+        let (shared, api, body) = (self.shared.clone(), api.to_owned(), Body::from(body));
+        let levels = Vec::from_iter(deployments);
+        let decision = async move {
+            // A caller's limit reserves the prompt's upper bound, so it always needs the count.
+            let counted = body.measure(api, shared.tokenizers(&levels)).await.map_err(PyRuntimeError::new_err)?;
+            let request = Request { levels, undeclared_waits, undeclared, waits, is_probe, waited, ..counted };
+            reply_value(&shared, shared.request(WorkerRequest::Pay { request, payers }).await)
+        };
+        decide(py, Box::pin(decision))
     }
 
     /// Returns an awaitable of the deployments that have capacity. Raises `Denied` if there are none, unless `waits` is
@@ -282,7 +292,7 @@ impl Pod {
         waits: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
         self.submit(py, levels, api, body, move |request| {
-            WorkerRequest::Room(Request { class: priority, caller, waits, ..request })
+            WorkerRequest::Room(Request { class: priority.clone(), caller: caller.clone(), waits, ..request })
         })
     }
 
@@ -312,15 +322,14 @@ impl Pod {
         background::wait(py, self.decision(vec![names], api, body, ask))?
     }
 
-    /// Returns an awaitable of the fleet's usage of each quota of a deployment. It is empty if that is unknown.
-    fn standings<'py>(&self, py: Python<'py>, deployment: String) -> PyResult<Bound<'py, PyAny>> {
-        decide(py, self.standings_of(Target::Deployment(deployment, None)))
-    }
-
-    /// Like `standings`, for one of the `payers` of `pay`.
-    fn caller_standings<'py>(&self, py: Python<'py>, payer: &str) -> PyResult<Bound<'py, PyAny>> {
-        let payer: Payer = serde_json::from_str(payer).map_err(|error| PyValueError::new_err(error.to_string()))?;
-        decide(py, self.standings_of(payer.target().map_err(PyValueError::new_err)?))
+    /// Returns what the fleet has left in each unit, for each deployment and then for each payer. Without an owner, it
+    /// returns nothing.
+    fn remaining<'py>(&self, py: Python<'py>, deployments: Vec<String>, payers: &str) -> PyResult<Bound<'py, PyAny>> {
+        let payers: Vec<Payer> =
+            serde_json::from_str(payers).map_err(|error| PyValueError::new_err(error.to_string()))?;
+        let of_deployments = deployments.into_iter().map(|id| Ok(Target::Deployment(id, None)));
+        let targets: Result<_, String> = of_deployments.chain(payers.into_iter().map(Payer::target)).collect();
+        decide(py, self.remaining_of(targets.map_err(PyValueError::new_err)?))
     }
 
     /// Charges prompt, cached, completion and total tokens that had no reservation. `payers` is a JSON list.
@@ -463,7 +472,7 @@ impl Pod {
         levels: Vec<Vec<String>>,
         api: &str,
         body: BodyArgument,
-        ask: impl FnOnce(Request) -> WorkerRequest + Send + 'static,
+        ask: impl Fn(Request) -> WorkerRequest + Send + Sync + 'static,
     ) -> PyResult<Bound<'py, PyAny>> {
         decide(py, self.decision(levels, api, body, ask))
     }
@@ -474,28 +483,33 @@ impl Pod {
         levels: Vec<Vec<String>>,
         api: &str,
         body: BodyArgument,
-        ask: impl FnOnce(Request) -> WorkerRequest + Send + 'static,
+        ask: impl Fn(Request) -> WorkerRequest + Send + Sync + 'static,
     ) -> Pending<ReplyValue> {
         let shared = self.shared.clone();
         let api = api.to_owned();
         let body = Body::from(body);
 
         Box::pin(async move {
-            let tokenizers = shared.tokenizers(|id| levels.iter().any(|level| level.contains(id)));
-            let reply = match body.measure(api, tokenizers).await {
-                Ok(request) => shared.request(ask(Request { levels, ..request })).await,
-                Err(why) => Reply::Wrong(why),
-            };
-            reply_value(&shared, reply)
+            let tokenizers = shared.tokenizers(&levels);
+            if body.may_skip_count(&tokenizers) {
+                let sizes = body.measure(api.clone(), Vec::new()).await.map_err(PyRuntimeError::new_err)?;
+                match shared.request(ask(Request { levels: levels.clone(), is_uncounted: true, ..sizes })).await {
+                    Reply::NeedsCount => {}
+                    reply => return reply_value(&shared, reply),
+                }
+            }
+
+            let counted = body.measure(api, tokenizers).await.map_err(PyRuntimeError::new_err)?;
+            reply_value(&shared, shared.request(ask(Request { levels, ..counted })).await)
         })
     }
 
-    fn standings_of(&self, target: Target) -> Pending<Vec<Standing>> {
+    fn remaining_of(&self, targets: Vec<Target>) -> Pending<Vec<BTreeMap<String, u64>>> {
         let shared = self.shared.clone();
         Box::pin(async move {
             // A response must not wait for a new worker to take over the limiter.
             if !matches!(shared.role(), Role::Disconnected(_))
-                && let Reply::Standings(all) = shared.request(WorkerRequest::Direct(Call::Standings(target))).await
+                && let Reply::Remaining(all) = shared.request(WorkerRequest::Remaining(targets)).await
             {
                 return Ok(all);
             }

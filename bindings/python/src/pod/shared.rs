@@ -109,10 +109,16 @@ impl Shared {
         self.declared.lock().ignore_poison().clone()
     }
 
-    /// Returns the tokenizer of each declared deployment whose id is wanted.
-    pub(super) fn tokenizers(&self, is_wanted: impl Fn(&String) -> bool) -> Vec<Tokenizer> {
-        let declared = self.declared.lock().ignore_poison();
-        declared.iter().filter(|one| is_wanted(&one.id)).map(|one| one.tokenizer).collect()
+    /// Returns the tokenizers of these deployments, without repetitions.
+    pub(super) fn tokenizers(&self, levels: &[Vec<String>]) -> Vec<Tokenizer> {
+        let wanted = BTreeSet::from_iter(levels.iter().flatten());
+        let mut tokenizers = Vec::new();
+        for one in self.declared.lock().ignore_poison().iter() {
+            if !tokenizers.contains(&one.tokenizer) && wanted.contains(&one.id) {
+                tokenizers.push(one.tokenizer);
+            }
+        }
+        tokenizers
     }
 
     pub(super) fn cluster(&self) -> Option<Arc<Cluster>> {
