@@ -325,7 +325,8 @@ impl Members {
         // an address has never replied, because its successor may run there.
         if !self.view.has_unknown_pods && self.others().all(|peer| peer.state == State::Dead || self.is_pulled(peer)) {
             rows.extend(self.others().filter(|peer| peer.state == State::Dead).flat_map(|peer| &peer.unproposed));
-            self.removed.extend(self.peers.extract_if(.., |_, peer| peer.state == State::Dead).map(|(id, _)| id));
+            self.removed.extend(self.peers.iter().filter(|(_, peer)| peer.state == State::Dead).map(|(id, _)| id));
+            self.peers.retain(|_, peer| peer.state != State::Dead);
         }
         rows
     }

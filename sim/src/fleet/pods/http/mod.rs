@@ -223,3 +223,10 @@ fn config_text(plan: &Plan, http: &Http, canary: Option<Canary>) -> String {
         deployments.concat()
     )
 }
+
+/// Returns a config without its state directory. A budget requires one, but real files would make a run nondeterministic.
+fn without_files(config: &Config) -> Config {
+    let mut config = config.clone();
+    config.state_dir = None;
+    config
+}

@@ -29,7 +29,11 @@ pub(super) fn config(script: &Script, before: u64, callers_file: &Path, canary: 
     };
     let preset = if script.provider.is_some() { "" } else { "gossip: { lost_pods: keep }\n" };
     let counting = script.provider.map_or(format!("reserve: {reserve}"), |name| format!("provider: {name}"));
-    let mut text = format!("{preset}proxy: {{ callers_file: {callers_file:?}, forward_proxy: none }}\ndeployments:\n");
+    let state_dir = callers_file.with_file_name("state");
+    let mut text = format!(
+        "{preset}node: {{ state_dir: {state_dir:?} }}\n\
+         proxy: {{ callers_file: {callers_file:?}, forward_proxy: none }}\ndeployments:\n"
+    );
     for (number, it) in script.deployments.iter().enumerate() {
         let (host, key) = settings(script, number, before);
         let model = if it.is_fallback { SECOND_MODEL } else { MODEL };

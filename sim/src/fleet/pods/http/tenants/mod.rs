@@ -193,7 +193,7 @@ pub(super) async fn start(
         Some(Arc::new(Cluster::join(&limiter, settings, net).await.expect("a pod can join")))
     };
     let client = move |_| client();
-    let pod = Pod::new(&config, limiter, cluster, &client).expect("a pod can start");
+    let pod = Pod::new(&super::without_files(&config), limiter, cluster, &client).expect("a pod can start");
     let (address, port) = mpsc::unbounded_channel();
     let serving = pod.serve(Port(port));
     Running { address, reload: Box::new(pod.into_reloader(config, source, client)), _serving: serving }

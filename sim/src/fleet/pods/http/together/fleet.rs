@@ -14,6 +14,7 @@ use tokio::sync::{mpsc, watch};
 use super::traffic::{Door, Log, PRICE, Upstream};
 use crate::fleet::pods::http::tenants::files::{GATEWAY_KEY, sha256};
 use crate::fleet::pods::http::tenants::net::{Port, pause};
+use crate::fleet::pods::http::without_files;
 use crate::fleet::pods::net::{PodNet, Wire};
 use crate::fleet::{KEY, directory, pods};
 use crate::rng::Rng;
@@ -118,8 +119,10 @@ impl Fleet {
             per_window(user_requests),
             sha256(GATEWAY_KEY),
         );
+        let state_dir = self.folder.path().join("state");
         let config = format!(
-            "proxy: {{ callers_file: {path:?}, forward_proxy: none, linger: 200ms }}\n\
+            "node: {{ state_dir: {state_dir:?} }}\n\
+             proxy: {{ callers_file: {path:?}, forward_proxy: none, linger: 200ms }}\n\
              gossip: {{ lost_pods: keep }}\n\
              deployments: [{{ model: m, budget_id: m, upstream: 'http://upstream/v1', tokenizer: bytes, wait: 2s, \
              classes: {{ prod: 7, batch: 3 }}, max_parallel_requests: {slots}, price: {{ input: 0, output: {PRICE} }}, \
@@ -150,7 +153,8 @@ impl Fleet {
         let ((sender, alive), (address, port)) = (watch::channel(()), mpsc::unbounded_channel());
         let upstream = Upstream { log: self.log.clone(), alive: alive.clone() };
         let client = move |_| Client::over(upstream.clone());
-        let proxy = Pod::new(&config, limiter.clone(), Some(cluster), &client).expect("a pod can start");
+        let proxy =
+            Pod::new(&without_files(&config), limiter.clone(), Some(cluster), &client).expect("a pod can start");
         let (door, serving) = (Door { pod, address, alive }, Some(proxy.serve(Port(port))));
         tokio::spawn(Arc::clone(self).carry(door.clone(), wire.clone(), rng));
         let reload = Box::new(proxy.into_reloader(config, source, client));
