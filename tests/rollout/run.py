@@ -91,7 +91,9 @@ OF_DEPLOYMENTS = [
     # These three are used up early, and must stay so.
     windowed("ten-minutes", 6, 600, required=0),
     Limit("daily", {"limits": [DAILY]}, partial(most_in_fixed_window, seconds=86_400), 6, required=0),
-    Limit("dollars", {"budget_id": "dollars", "limits": [BUDGET]}, partial(most_in_fixed_window, seconds=86_400), 6, required=0),
+    Limit(
+        "dollars", {"budget_id": "dollars", "limits": [BUDGET]}, partial(most_in_fixed_window, seconds=86_400), 6, required=0
+    ),
     Limit("sliding", {"limits": [SLIDING]}, partial(most_in_any_interval, seconds=4), 10, required=6),
     # One request measures a little under 1, because the bucket refills while it is under way.
     Limit("bucket", {"limits": [BUCKET], "reserve": "bound"}, partial(most_above_refill, per_second=1), 3, required=0.5),
