@@ -71,7 +71,8 @@ def test_workers_hold_one_limit_over_both_deployments(pod):
 
 
 def test_another_worker_takes_over_within_a_second(pod, is_timed):
-    in_a_window_with(20.0)
+    in_a_window_with(30.0)
+    until(lambda: set(pod.offer(20)) == {429}, what="a spent limit")
     before = pod.status()["pod"]["owner"]
     os.kill(before, signal.SIGKILL)
     begun = time.monotonic()
@@ -79,5 +80,5 @@ def test_another_worker_takes_over_within_a_second(pod, is_timed):
     took = time.monotonic() - begun
     print(json.dumps({"takeover_seconds": round(took, 3)}))
     assert not is_timed or took < 1.0
-    # What the dead one had spent of this minute is unknown: nothing more of it is spent.
+    # The new owner does not grant again what the dead one has spent of this minute.
     assert set(pod.offer(4)) == {429}
