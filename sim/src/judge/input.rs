@@ -35,7 +35,7 @@ pub(crate) struct Pod {
     pub(crate) file: File,
 }
 
-/// What a pod has left in its state file.
+/// The condition of a pod's state file after the pod has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum File {
     Whole,

@@ -1,4 +1,4 @@
-//! What a pod knows about lost usage. `replica/losses.rs` makes and settles the marks for it.
+//! The state of the marks for usage that a damaged log has lost. `replica/losses.rs` makes and settles them.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,7 @@ pub(crate) enum LogState {
     Accepted,
 }
 
-/// What this pod knows about the marks. Each is named by its time.
+/// The open marks, each named by its time, and the facts that decide whether this pod may settle them.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Losses {
     pub(super) open: BTreeSet<Timestamp>,

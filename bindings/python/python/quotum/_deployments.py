@@ -78,7 +78,7 @@ class Deployments:
         return self._names.get(str(number), "")
 
     def declare(self, deployments: Iterable[Mapping[str, Any]]) -> None:
-        """Tells the pod which deployments there are, with limits in LiteLLM's three places."""
+        """Declares these deployments and their limits to the pod."""
         with self.declaring:
             self._declare_locked(deployments)
 
@@ -205,7 +205,7 @@ class Deployments:
             model = str(deployment.get("model_name"))
             parts = "\0".join((model, str(params.get("model")), base))
             name = first = f"{model}-{hashlib.sha256(parts.encode()).hexdigest()[:16]}"
-            # Those that differ in nothing but their key are told apart by their order.
+            # Deployments that differ only in their API key are numbered in the order of the list.
             taken = set(self._names.values())
             if name in taken and number in (listed := {id_of(one) for one in model_list()}):
                 # A changed limit changes the generated id, and must not change the name.

@@ -67,7 +67,7 @@ def limits_of(deployment: Mapping[str, Any], parallel: _parallel.ParallelLimits)
 
 
 def declaration_of(name: str, deployment: Mapping[str, Any], limits: DeploymentLimits) -> dict[str, Any]:
-    """Returns a deployment as the pod is told of it."""
+    """Returns a deployment's declaration, in the format of `Pod.declare`."""
     amounts, slots, reset, terms = limits
     if isinstance(slots, str):
         raise ValueError(f"deployment {json.dumps(name)}: {slots}")
@@ -99,7 +99,7 @@ def _seconds(name: str, reset: Any) -> int:
 
 
 def _amount(name: str, limit: str, written: Any) -> int:
-    """Returns a limit as a number: LiteLLM leaves what stands in `model_info` as it is written."""
+    """Converts a limit to an integer. LiteLLM does not convert the values in `model_info`."""
     try:
         amount = int(written)
         if isinstance(written, bool) or (isinstance(written, float) and amount != written):

@@ -13,7 +13,7 @@ from ._settlement import Attempt
 # A call's running attempt. If LiteLLM picks its deployment, how to size it there, and how many it picks from.
 attempt: _calls.Variable[Attempt | None] = _calls.Variable(None)
 asked: _calls.Variable[tuple[_sizing.Sizer, int] | None] = _calls.Variable(None)
-# The caller's priority among those that share a deployment's limits, and what tells it from others with that one.
+# The caller's priority class, and its id within that class.
 asker: contextvars.ContextVar[tuple[str | None, str | None]] = contextvars.ContextVar("quotum_asker", default=(None, None))
 # Whether the request may wait if no deployment has room. That needs its router, which knows its fallbacks.
 waits: contextvars.ContextVar[bool] = contextvars.ContextVar("quotum_waits", default=False)

@@ -266,7 +266,9 @@ impl Pod {
         let undeclared = serde_json::from_str(undeclared).map_err(|error| PyValueError::new_err(error.to_string()))?;
         let waited = Duration::try_from_secs_f64(waited).unwrap_or_default();
 
-        let (shared, api, body) = (self.shared.clone(), api.to_owned(), Body::from(body));
+        let shared = self.shared.clone();
+        let api = api.to_owned();
+        let body = Body::from(body);
         let levels = Vec::from_iter(deployments);
         let decision = async move {
             // A caller's limit reserves the prompt's upper bound, so it always needs the count.

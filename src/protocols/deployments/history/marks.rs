@@ -39,7 +39,7 @@ pub(crate) const fn time_of(mark: WindowKey) -> Timestamp {
     Timestamp::from_unix_ms(mark.shape)
 }
 
-/// What this replica knows about the marks.
+/// The open marks, and the facts that decide whether this replica may settle them.
 #[derive(Debug, Default)]
 pub(crate) struct Losses {
     pub(crate) open: BTreeSet<WindowKey>,
