@@ -140,6 +140,17 @@ def test_events_may_be_split_anywhere():
     assert (tally.prompt, tally.text_bytes, tally.is_complete) == ((95, 90), 4, False)
 
 
+def test_a_long_stream_is_counted_whole_whenever_it_is_asked():
+    event = b'data: {"choices": [{"delta": {"content": "four"}}]}\n\n'
+    tally = StreamTally("chat")
+    for number in range(20_000):
+        tally.read(event[:20])
+        if number == 9:
+            assert tally.text_bytes == 4 * 9
+        tally.read(event[20:])
+    assert tally.text_bytes == 4 * 20_000
+
+
 def test_a_request_waits_for_a_peers_refund_if_the_callers_primary_has_served_no_team(start):
     seeds = [f"127.0.0.1:{port}" for port in free_ports(3)]
     pods = [start(NODE=uuid.uuid4().hex, SEEDS=",".join(seeds), GOSSIP_LISTEN=own, FIRST_WINDOW="admit").pod for own in seeds]

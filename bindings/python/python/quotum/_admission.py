@@ -229,9 +229,8 @@ class Admission:
             # LiteLLM will say so itself.
             return deployments
         by_name = {listed.names[one]: deployments[one] for level in levels for one in level}
-        size, alike = await _sizing.with_most_room(
-            self.pod, sizer.groups(by_name), list(by_name), _state.asker.get(), journey.has_reserved
-        )
+        groups = sizer.groups(by_name, listed.is_interchangeable)
+        size, alike = await _sizing.with_most_room(self.pod, groups, list(by_name), _state.asker.get(), journey.has_reserved)
         ids = dict(zip(listed.names, map(id_of, deployments)))
         names = [{name: ids[name] for one in level if (name := listed.names[one]) in alike} for level in levels]
         attempt = await self._admit(names, size.api, size.body, waits)

@@ -10,8 +10,9 @@ import asyncio
 import contextvars
 import weakref
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, replace
-from typing import Any, Generic, TypeVar
+from dataclasses import dataclass
+from types import MappingProxyType
+from typing import Any, Generic, NamedTuple, TypeVar
 
 __all__ = [
     "Variable",
@@ -41,8 +42,7 @@ class _Send:
     has_further_rounds: bool = False
 
 
-@dataclass(frozen=True)
-class _Call:
+class _Call(NamedTuple):
     # LiteLLM's call ids. A call that does not come from the proxy gets its id only after routing.
     ids: tuple[Any, ...] = ()
     # Until then, its trace id and its task identify it.
@@ -50,9 +50,9 @@ class _Call:
     # Whether it is the call that a client of the proxy asked for.
     is_request: bool = False
     send: _Send | None = None
-    values: Mapping[object, Any] = field(default_factory=dict)
+    values: Mapping[object, Any] = MappingProxyType({})
     # If it is a further round of another call, the values of that call.
-    first_round: Mapping[object, Any] = field(default_factory=dict)
+    first_round: Mapping[object, Any] = MappingProxyType({})
 
 
 # The selected call is the last.
@@ -84,7 +84,7 @@ def _selected() -> _Call:
 
 
 def _update(**changes: Any) -> None:
-    _calls.set((*_calls.get()[:-1], replace(_selected(), **changes)))
+    _calls.set((*_calls.get()[:-1], _selected()._replace(**changes)))
 
 
 def _add(call: _Call) -> None:

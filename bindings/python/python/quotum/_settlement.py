@@ -170,7 +170,7 @@ def settle_logged_deployment(pod: Pod, event: Mapping[str, Any], response: Any, 
 
     if _private.carried(event, SETTLED) == number or settle_deployment(pod, number, tokens):
         # If the usage is the sum of all rounds, the earlier ones count only as requests.
-        rounds = _private.carried(event, _ROUNDS) or ()
+        rounds = [earlier for earlier in _private.carried(event, _ROUNDS) or () if earlier != number]
         for earlier in rounds if _private.sums_rounds() else ():
             pod.ended(earlier, "rejected")
     elif str(logged.get("call_type")).endswith(_AUDIO_CALLS):

@@ -92,8 +92,11 @@ class Sizer:
         own = _request_body.own_fields(deployment, self.kwargs)
         return self._size(own, _known_mcp_tools(self.kwargs) or self.kwargs.get("tools"))
 
-    def groups(self, deployments: Mapping[str, Any]) -> list[Group]:
-        """Groups deployments by the parameters that they add to the call. Most models have one group."""
+    def groups(self, deployments: Mapping[str, Any], are_alike: bool = False) -> list[Group]:
+        """Groups deployments by the parameters that they add to the call. Those that `are_alike` add the same."""
+        if are_alike and deployments:
+            return [Group(self.at(next(iter(deployments.values()))), dict(deployments))]
+
         groups: dict[str, Group] = {}
         for name, deployment in deployments.items():
             added = repr(_request_body.own_fields(deployment, self.kwargs))

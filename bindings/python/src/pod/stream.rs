@@ -5,18 +5,18 @@ use std::sync::Arc;
 use pyo3::prelude::*;
 use quotum::layer::{Dialect, Report, Tally, Usage};
 
+/// The bytes that are kept before they are parsed. Only a stream that ends early is asked for its figures, so most
+/// streams are never parsed.
+const MAX_UNREAD: usize = 256 * 1_024;
+
 /// The text and the usage in a stream so far. LiteLLM writes the data of each event on one line.
 #[pyclass(name = "StreamTally", module = "quotum")]
 pub(crate) struct StreamTally {
     dialect: Arc<dyn Dialect>,
-    line: Vec<u8>,
+    unread: Vec<u8>,
     tally: Tally,
-    #[pyo3(get)]
     text_bytes: u64,
-    #[pyo3(get)]
     has_events: bool,
-    /// Whether the last event has arrived, and no error before it.
-    #[pyo3(get)]
     is_complete: bool,
     has_failed: bool,
 }
@@ -27,7 +27,7 @@ impl StreamTally {
     fn new(api: &str) -> Self {
         Self {
             dialect: super::body::dialect(api),
-            line: Vec::new(),
+            unread: Vec::new(),
             tally: Tally::default(),
             text_bytes: 0,
             has_events: false,
@@ -36,21 +36,34 @@ impl StreamTally {
         }
     }
 
-    /// Reads a chunk of the body, which may end anywhere.
+    /// Takes a chunk of the body, which may end anywhere.
     fn read(&mut self, chunk: &[u8]) {
-        for part in chunk.split_inclusive(|byte| *byte == b'\n') {
-            self.line.extend_from_slice(part);
-            if part.ends_with(b"\n") {
-                self.read_line();
-                self.line.clear();
-            }
+        self.unread.extend_from_slice(chunk);
+        if self.unread.len() > MAX_UNREAD && chunk.contains(&b'\n') {
+            self.parsed();
         }
+    }
+
+    #[getter]
+    fn text_bytes(&mut self) -> u64 {
+        self.parsed().text_bytes
+    }
+
+    #[getter]
+    fn has_events(&mut self) -> bool {
+        self.parsed().has_events
+    }
+
+    /// Whether the last event has arrived, and no error before it.
+    #[getter]
+    fn is_complete(&mut self) -> bool {
+        self.parsed().is_complete
     }
 
     /// The prompt's tokens and the cached ones among them, if the stream has reported them. Zero is no report.
     #[getter]
-    fn prompt(&self) -> Option<(u64, u64)> {
-        self.tally.prompt().filter(|prompt| *prompt > 0)?;
+    fn prompt(&mut self) -> Option<(u64, u64)> {
+        self.parsed().tally.prompt().filter(|prompt| *prompt > 0)?;
         // A tally has no usage until it has an output.
         let Report::Told(zero) = Usage { prompt: 0, cached: 0, completion: 0, total: 0 }.into() else { return None };
         zero.then(self.tally).usage().map(|usage| (usage.prompt, usage.cached))
@@ -58,11 +71,23 @@ impl StreamTally {
 }
 
 impl StreamTally {
-    fn read_line(&mut self) {
+    /// Parses every complete line that has arrived.
+    fn parsed(&mut self) -> &Self {
+        for line in std::mem::take(&mut self.unread).split_inclusive(|byte| *byte == b'\n') {
+            if line.ends_with(b"\n") {
+                self.read_line(line);
+            } else {
+                self.unread = line.to_vec();
+            }
+        }
+        self
+    }
+
+    fn read_line(&mut self, line: &[u8]) {
         if self.has_failed {
             return;
         }
-        let Some(data) = self.line.strip_prefix(b"data:") else { return };
+        let Some(data) = line.strip_prefix(b"data:") else { return };
 
         let event = self.dialect.event(data.trim_ascii());
         self.text_bytes = self.text_bytes.saturating_add(event.text_bytes);
