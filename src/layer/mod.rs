@@ -80,9 +80,7 @@ pub mod parts {
     #[cfg(feature = "server")]
     pub use super::dialect::native::{NativeApi, Operation};
     #[cfg(feature = "server")]
-    pub(crate) use super::dialect::other_models::{MAX_OTHER_MODELS, other_models};
-    #[cfg(feature = "server")]
-    pub(crate) use super::dialect::tool_models::forbidden_tool_model;
+    pub(crate) use super::dialect::tools::{MAX_OTHER_MODELS, forbidden_tool_model, other_models};
     pub use super::dialect::{
         Bulk, MAX_INLINE, Prompt, boundary, field, outline, read, repair_json_in_place, with_model, with_unset, without,
     };

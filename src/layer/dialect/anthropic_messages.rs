@@ -7,21 +7,19 @@ use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
+use super::extras::Extras;
 use super::fields::Fields;
 use super::prompt::Prompt;
 use super::text::TextBytes;
-use super::{BadRequest, Bulk, Call, Dialect, Estimate, Event, ReadUsage, Report, Tally, request};
+use super::{BadRequest, Bulk, Call, Dialect, Estimate, Event, ReadUsage, Report, Tally, json, request};
 use crate::layer::refusal::{self, Family};
 
 /// Upper bound on the tokens that the prompt template adds to each message.
 pub(super) const TOKENS_PER_MESSAGE: u64 = 8;
 
 /// Upper bound on the token overhead of tools: Anthropic's system prompt for tool use (up to 530), or the definition of
-/// one built-in tool (up to 735).
+/// one small built-in tool (up to 735).
 pub(super) const TOKENS_OF_TOOLS: u64 = 1_024;
-
-/// Fields that are included in the prompt as JSON, with their punctuation and keys.
-const JSON_FIELDS: [&str; 4] = ["tools", "tool_choice", "output_format", "output_config"];
 
 /// `POST /v1/messages`.
 #[derive(Clone, Copy, Debug)]
@@ -164,18 +162,17 @@ fn prompt(fields: &Fields<'_>) -> Result<Prompt, BadRequest> {
         }
     };
 
-    let tools =
-        request::tools(fields).ok_or_else(|| BadRequest::new("tools", "tools: Input should be an array of objects"))?;
-    // Tool use adds one system prompt, and each built-in tool adds its definition.
-    let added = if tools.count == 0 { 0 } else { 1 + tools.count - tools.custom };
-    let beside = Prompt {
-        new,
-        spare: tools.custom * TOKENS_OF_TOOLS,
-        searches: tools.searches || fields.get("mcp_servers").is_some(),
-        ..Prompt::text(request::json_bytes(fields, &JSON_FIELDS).saturating_add(added * TOKENS_OF_TOOLS))
-    };
+    let tools = fields.get("tools").map_or("[]", |tools| tools.get());
+    if !json::elements(tools).is_some_and(|mut tools| tools.all(|tool| tool.starts_with('{'))) {
+        return Err(BadRequest::new("tools", "tools: Input should be an array of objects"));
+    }
 
-    Ok(summed_up.skipped().plus(read).plus(system).plus(beside))
+    // Tool use adds one system prompt, and each built-in tool adds its definition.
+    let extras = Extras::of(fields, &["messages", "system"]).with_tool_definitions();
+    let added = if extras.tools.is_empty() { 0 } else { 1 + extras.tools.small };
+    let template = Prompt { new, spare: extras.tools.own * TOKENS_OF_TOOLS, ..Prompt::text(added * TOKENS_OF_TOOLS) };
+
+    Ok(extras.beside_conversation(summed_up.skipped().plus(read).plus(system).plus(template)))
 }
 
 #[cfg(test)]

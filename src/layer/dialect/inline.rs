@@ -125,6 +125,11 @@ impl Data {
     }
 }
 
+/// Returns whether a string is an image: a data URL of one, or one in base64.
+pub(super) fn is_inline_image(text: Text<'_>) -> bool {
+    Data::read(text).evidence.media() == Some(Media::Image) || is_image(&text.prefix(MAX_HEADER))
+}
+
 impl Evidence {
     /// Reads a field that may hold a MIME type.
     pub(super) fn of_mime_type(text: Text<'_>) -> Self {

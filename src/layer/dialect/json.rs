@@ -44,6 +44,11 @@ impl<'a> Text<'a> {
         if self.length.is_some_and(|length| length <= MAX_WORD) { self.prefix(MAX_WORD) } else { Cow::default() }
     }
 
+    /// Returns whether the string begins with these characters, none of which is escaped.
+    pub(super) fn starts_with(self, start: &str) -> bool {
+        self.raw.starts_with(start)
+    }
+
     /// Returns the decoded string in parts, without a copy. It ends before the first escape that is not ASCII.
     pub(super) fn parts(self) -> impl Iterator<Item = &'a [u8]> {
         static ASCII: [u8; 128] = ascii_table();

@@ -5,6 +5,7 @@
 mod anthropic_messages;
 mod bulk;
 pub(super) mod conversation;
+mod extras;
 mod fields;
 mod form;
 mod image;
@@ -18,7 +19,6 @@ mod openai_completions;
 mod openai_embeddings;
 mod openai_responses;
 mod other;
-pub(super) mod other_models;
 mod pdf;
 mod plain;
 mod prompt;
@@ -27,8 +27,7 @@ mod repair;
 mod request;
 mod split;
 mod text;
-#[cfg(feature = "server")]
-pub(super) mod tool_models;
+pub(super) mod tools;
 mod usage;
 
 use std::fmt;

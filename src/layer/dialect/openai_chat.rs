@@ -10,6 +10,7 @@ use serde::Deserialize;
 use serde::de::{Deserializer, IgnoredAny, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 
+use super::extras::Extras;
 use super::fields::Fields;
 use super::plain::Saving;
 use super::prompt::Prompt;
@@ -22,9 +23,6 @@ const TOKENS_PER_MESSAGE: u64 = 8;
 
 /// Tokens that the chat template adds once, to start the response.
 const TOKENS_PER_PROMPT: u64 = 3;
-
-/// Fields that are included in the prompt as JSON, with their punctuation and keys.
-const JSON_FIELDS: [&str; 6] = ["tools", "functions", "tool_choice", "function_call", "response_format", "prediction"];
 
 /// `POST /v1/chat/completions`.
 #[derive(Clone, Copy, Debug)]
@@ -92,9 +90,8 @@ fn prompt(fields: &Fields<'_>) -> Result<Prompt, BadRequest> {
         return Err(BadRequest::new("messages", "'messages' must contain at least one message"));
     }
 
-    let beside = Prompt::text(request::json_bytes(fields, &JSON_FIELDS).saturating_add(TOKENS_PER_PROMPT));
-    let searches = fields.get("web_search_options").or(fields.get("data_sources")).is_some();
-    Ok(Prompt { searches, ..messages.plus(beside) })
+    let extras = Extras::of(fields, &["messages"]).with_tool_definitions();
+    Ok(extras.beside_conversation(messages.plus(Prompt::text(TOKENS_PER_PROMPT))))
 }
 
 /// Parses the usage information in a streamed chunk of a chat or text completion.

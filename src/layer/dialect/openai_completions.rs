@@ -4,7 +4,8 @@
 
 use bytes::Bytes;
 
-use super::json::{Token, Tokens, elements};
+use super::extras::Extras;
+use super::json::{Text, Token, Tokens, elements};
 use super::openai_chat::{choices_bytes, chunk};
 use super::plain::Saving;
 use super::prompt::Prompt;
@@ -30,8 +31,8 @@ impl Estimate for OpenAiCompletions {
         let output = request::output(&fields, 0)?;
 
         // The prompt is optional. Without one, the model starts a new document.
-        let texts = Texts::of(fields.get("prompt").map_or("\"\"", |prompt| prompt.get()), "prompt")?;
-        let prompt = texts.prompt.plus(Prompt::text(request::json_bytes(&fields, &["suffix"])));
+        let texts = Texts::of(fields.get("prompt").map_or("\"\"", |prompt| prompt.get()), "prompt", Prompt::of_input)?;
+        let prompt = Extras::of(&fields, &["prompt"]).beside_input(texts.prompt);
         let prompt = prompt.all_new().noting_delivery(&fields).noting_litellm_fields(&fields, self.path());
 
         let rewritten = if stream { request::ask_for_usage(&fields)? } else { None };
@@ -76,9 +77,13 @@ pub(super) struct Texts {
     pub(super) count: u64,
 }
 
+/// Sizes one input that is a string.
+type SizeString = fn(Text<'_>) -> Option<Prompt>;
+
 impl Texts {
-    pub(super) fn of(value: &str, param: &'static str) -> Result<Self, BadRequest> {
-        let texts = Self::read(&mut Tokens::new(value)).or_else(|| Self::unfamiliar(value)).ok_or_else(|| {
+    pub(super) fn of(value: &str, param: &'static str, size: SizeString) -> Result<Self, BadRequest> {
+        let texts = Self::read(&mut Tokens::new(value), size).or_else(|| Self::unfamiliar(value, size));
+        let texts = texts.ok_or_else(|| {
             let message = format!(
                 "'{param}' must be a valid Unicode string, an array of token ids, or a non-empty array of either"
             );
@@ -92,21 +97,23 @@ impl Texts {
     }
 
     /// Sizes an object or a mixed array, which some servers accept. Each element but a token id may be an input.
-    fn unfamiliar(value: &str) -> Option<Self> {
-        let count = match elements(value) {
-            Some(all) => all.filter(|element| element.starts_with(['"', '[', '{'])).count() as u64,
-            None => value.starts_with('{').into(),
+    fn unfamiliar(value: &str, size: SizeString) -> Option<Self> {
+        let Some(elements) = elements(value) else {
+            return value.starts_with('{').then(|| Some(Self { prompt: Prompt::parse(value)?, count: 1 }))?;
         };
-        if count == 0 {
-            return None;
+
+        let mut all = Self { prompt: Prompt::default(), count: 0 };
+        for element in elements {
+            all.prompt = all.prompt.plus(Text::of(element).map_or_else(|| Prompt::parse(element), size)?);
+            all.count += u64::from(element.starts_with(['"', '[', '{']));
         }
-        Some(Self { prompt: Prompt::parse(value)?, count })
+        (all.count > 0).then_some(all)
     }
 
     /// Sizes a string, an array of token ids, or a non-empty array of either. Returns `None` for any other value.
-    fn read(tokens: &mut Tokens<'_>) -> Option<Self> {
+    fn read(tokens: &mut Tokens<'_>, size: SizeString) -> Option<Self> {
         let first = match tokens.next()? {
-            Token::Text(text) => return Some(Self { prompt: Prompt::of_input(text)?, count: 1 }),
+            Token::Text(text) => return Some(Self { prompt: size(text)?, count: 1 }),
             Token::Array => tokens.clone().next()?,
             _ => return None,
         };
@@ -117,7 +124,7 @@ impl Texts {
         let mut all = Self { prompt: Prompt::default(), count: 0 };
         loop {
             match (first, tokens.next()?) {
-                (Token::Text(_), Token::Text(text)) => all.prompt = all.prompt.plus(Prompt::of_input(text)?),
+                (Token::Text(_), Token::Text(text)) => all.prompt = all.prompt.plus(size(text)?),
                 (Token::Array, Token::Array) => all.prompt.tokens += token_ids(tokens)?,
                 (_, Token::End) if all.count > 0 => return Some(all),
                 _ => return None,
@@ -156,11 +163,11 @@ mod tests {
             ("[[1,2],[3]]", 3 + 4, 2),
             (r#"["abc",1]"#, 3 + 20 + 2, 1),
         ] {
-            let texts = Texts::of(prompt, "prompt").unwrap();
+            let texts = Texts::of(prompt, "prompt", Prompt::of_input).unwrap();
             assert_eq!((texts.prompt.bound("m"), texts.count), (tokens, count), "{prompt}");
         }
         for wrong in ["5", "[]", "[-1]"] {
-            assert_eq!(Texts::of(wrong, "prompt").unwrap_err().param, Some("prompt"), "{wrong}");
+            assert_eq!(Texts::of(wrong, "prompt", Prompt::of_input).unwrap_err().param, Some("prompt"), "{wrong}");
         }
     }
 

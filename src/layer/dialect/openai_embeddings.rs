@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use super::extras::Extras;
 use super::openai_completions::Texts;
 use super::plain::Saving;
 use super::prompt::Prompt;
@@ -21,11 +22,13 @@ impl Estimate for OpenAiEmbeddings {
         let fields = request::resolved(&body, bulk)?;
         let model = request::model(&fields)?;
 
-        let input = fields.get("input").map(|input| Texts::of(input.get(), "input")).transpose()?;
+        let input =
+            fields.get("input").map(|input| Texts::of(input.get(), "input", Prompt::of_embedded)).transpose()?;
         // vLLM also takes `messages`, and llama.cpp `content`.
         let others = ["messages", "content"].into_iter().filter_map(|name| Prompt::parse(fields.get(name)?.get()));
         let prompt = input.map(|texts| texts.prompt).into_iter().chain(others).reduce(Prompt::plus);
         let prompt = prompt.ok_or_else(|| BadRequest::new("input", "'input' is required"))?;
+        let prompt = Extras::of(&fields, &["input", "messages", "content"]).beside_input(prompt);
         let prompt = prompt.all_new().noting_litellm_fields(&fields, self.path());
 
         let call = Call {

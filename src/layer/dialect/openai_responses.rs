@@ -6,6 +6,7 @@ use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
+use super::extras::Extras;
 use super::fields::Fields;
 use super::json::{self, Text};
 use super::plain::Saving;
@@ -16,12 +17,6 @@ use crate::layer::tokenizer::Tokenizer;
 
 /// Upper bound on the tokens that the prompt template adds to each item: role, separators and a name.
 const TOKENS_PER_ITEM: u64 = 8;
-
-/// Fields that are included in the prompt as JSON, with their punctuation and keys.
-const JSON_FIELDS: [&str; 4] = ["instructions", "tools", "tool_choice", "text"];
-
-/// Fields that refer to prompt content stored at the upstream.
-const STORED_CONTENT_FIELDS: [&str; 3] = ["previous_response_id", "conversation", "prompt"];
 
 /// `POST /v1/responses`.
 #[derive(Clone, Copy, Debug)]
@@ -132,16 +127,16 @@ fn is_in_background(response: &[u8]) -> bool {
 }
 
 fn prompt(fields: &Fields<'_>) -> Result<Prompt, BadRequest> {
-    let unseen = STORED_CONTENT_FIELDS.iter().filter(|name| fields.get(name).is_some()).count() as u32;
-    let input = match fields.get("input") {
-        None if unseen == 0 => return Err(BadRequest::new("input", "'input' is required")),
-        None => Prompt::default(),
-        Some(written) => input(written.get())?,
-    };
+    let written = fields.get("input").map(|written| input(written.get())).transpose()?;
+    // `prompt` names a template that the upstream stores.
+    let template = Prompt { unseen: fields.get("prompt").is_some().into(), ..Prompt::text(TOKENS_PER_ITEM) };
 
-    let searches = request::tools(fields).is_some_and(|tools| tools.searches);
-    let written = Prompt::text(request::json_bytes(fields, &JSON_FIELDS).saturating_add(TOKENS_PER_ITEM));
-    Ok(input.plus(variables(fields)?).plus(Prompt { unseen, searches, ..written }))
+    let conversation = written.unwrap_or_default().plus(variables(fields)?).plus(template);
+    let prompt = Extras::of(fields, &["input", "prompt"]).beside_conversation(conversation);
+    if written.is_none() && prompt.unseen == 0 {
+        return Err(BadRequest::new("input", "'input' is required"));
+    }
+    Ok(prompt)
 }
 
 /// Parses the texts, images and files that the upstream inserts into a stored prompt.

@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use super::conversation::{self, Conversation, NewSizes, Role};
 use super::fields::Fields;
 use super::image::{Detail, ImageTokens, Images};
-use super::inline::{Data, Evidence, Media, TextFiles};
+use super::inline::{Data, Evidence, Media, TextFiles, is_inline_image};
 use super::json::{Text, Token, Tokens};
 use super::pdf::Pdfs;
 use super::text::{BOOL_BYTES, FLOAT_BYTES, INTEGER_BYTES};
@@ -27,11 +27,20 @@ pub(super) const UNSEEN_TOKENS: u64 = 4_096;
 pub struct Prompt {
     /// Bytes of text, plus the tokens added by the template.
     pub(super) text: u64,
+    /// The part of the text that is in unknown fields, which the model may not read.
+    pub(in crate::layer) guessed_text: u64,
+    /// The tokens assumed for the definitions of hosted tools.
+    pub(super) guessed_tools: u64,
+    /// A hash of the names of the fields whose cost is not known from their size, or 0 if there are none.
+    pub(in crate::layer) fingerprint: u32,
+    /// The least that is reserved as the upper bound, which leaves room for a chat template.
+    pub(in crate::layer) floor: u16,
     /// Input given as token ids.
     pub(super) tokens: u64,
-    /// Bytes of files and encrypted reasoning, plus the upper bound of audio. Actual tokens are rarely more than 5% of
-    /// this.
+    /// Bytes of files and encrypted reasoning. Actual tokens are rarely more than 5% of this.
     pub(super) files: u64,
+    /// The upper bound of audio, which is estimated like files.
+    pub(super) audio: u64,
     /// Those of the files whose pages have been counted.
     pub(in crate::layer) pdfs: Pdfs,
     /// Those of the files that are text.
@@ -45,7 +54,7 @@ pub struct Prompt {
     pub(in crate::layer) new: NewSizes,
     /// Number of inputs that each fit the model's context window, as in a batch of embeddings. 0 if that is unknown.
     pub(in crate::layer) inputs: u32,
-    /// Whether the request has server-side tools, such as web search, whose results are added to the prompt.
+    /// Whether the request has hosted tools, such as web search, whose results are added to the prompt.
     pub(in crate::layer) searches: bool,
     /// Whether the request sets `stream`, and does not run in the background.
     pub(in crate::layer) is_stream: bool,
@@ -57,6 +66,8 @@ pub struct Prompt {
     pub(super) is_compacted: bool,
     /// Whether the request has a `cache_control` anywhere.
     pub(in crate::layer) has_cache_marker: bool,
+    /// Whether a part sets `citations`, for which providers add instructions.
+    pub(super) has_citations: bool,
     /// Whether the request has fields that only LiteLLM understands.
     pub(super) has_litellm_fields: bool,
 }
@@ -78,12 +89,33 @@ impl Prompt {
         Some(if evidence.media().is_some() { Self { pdfs, text_files: text_file, ..text }.packed(1) } else { text })
     }
 
+    /// Like [`Prompt::of_input`], for an embedding model. Those that accept a data URL take it for what it holds.
+    pub(super) fn of_embedded(input: Text<'_>) -> Option<Self> {
+        let prompt = Self::of_input(input)?;
+        let media = if prompt.files > 0 { Data::read(input).evidence.media() } else { None };
+        Some(media.map_or(prompt, |media| prompt.of_media(media)))
+    }
+
     /// Returns an upper bound on the prompt's tokens for a model.
     pub(super) fn bound(self, model: &str) -> u64 {
         let rule = self.image_rule(model);
         let images = self.images.tokens(rule).saturating_add(self.pdfs.allowance(rule));
-        let all = [self.text, self.tokens, self.files, images, u64::from(self.unseen) * UNSEEN_TOKENS, self.spare];
+        let all = [self.text, self.tokens, self.files, self.audio, images, self.guessed_content(), self.spare];
         all.into_iter().fold(0, u64::saturating_add)
+    }
+
+    /// Returns the tokens that the bound assumes for content which is not in the request.
+    pub(in crate::layer) fn guessed_content(&self) -> u64 {
+        self.unseen_tokens().saturating_add(self.guessed_tools)
+    }
+
+    /// Returns the part of [`Prompt::guessed_content`] that is for hosted tools.
+    pub(in crate::layer) fn guessed_for_tools(&self) -> u64 {
+        self.guessed_content() - u64::from(self.unseen) * UNSEEN_TOKENS
+    }
+
+    fn unseen_tokens(&self) -> u64 {
+        (u64::from(self.unseen) + u64::from(self.searches)) * UNSEEN_TOKENS
     }
 
     /// Returns the model's image token rule, skipping the lookup if the prompt has neither images nor pages.
@@ -94,9 +126,9 @@ impl Prompt {
 
     /// Returns the size of each content kind except images, which depend on the model.
     pub(in crate::layer) fn sizes(&self) -> Sizes {
-        let unseen = (u64::from(self.unseen) + u64::from(self.searches)) * UNSEEN_TOKENS;
         let text = self.text.saturating_add(self.text_in_files());
-        Sizes { tokens: self.tokens, of: [text, 0, self.files.saturating_sub(self.text_files.encoded), unseen] }
+        let files = self.files.saturating_sub(self.text_files.encoded).saturating_add(self.audio);
+        Sizes { tokens: self.tokens, of: [text, 0, files, self.unseen_tokens()] }
     }
 
     /// Returns the size of the files that are text. They are estimated like any other text.
@@ -110,6 +142,11 @@ impl Prompt {
     pub(super) fn plus(self, other: Self) -> Self {
         Self {
             text: self.text.saturating_add(other.text),
+            guessed_text: self.guessed_text.saturating_add(other.guessed_text),
+            guessed_tools: self.guessed_tools.saturating_add(other.guessed_tools),
+            fingerprint: self.fingerprint ^ other.fingerprint,
+            floor: self.floor.max(other.floor),
+            audio: self.audio.saturating_add(other.audio),
             tokens: self.tokens.saturating_add(other.tokens),
             files: self.files.saturating_add(other.files),
             pdfs: self.pdfs.plus(other.pdfs),
@@ -125,6 +162,7 @@ impl Prompt {
             is_reported_early: self.is_reported_early | other.is_reported_early,
             is_compacted: self.is_compacted | other.is_compacted,
             has_cache_marker: self.has_cache_marker | other.has_cache_marker,
+            has_citations: self.has_citations | other.has_citations,
             has_litellm_fields: self.has_litellm_fields | other.has_litellm_fields,
         }
     }
@@ -175,7 +213,10 @@ impl Prompt {
         match media {
             Media::Image => Self { images: Images::one(Detail::Auto), ..Self::default() },
             // Parts of it may already count as files.
-            Media::Audio => Self::text(self.packed(1).files).packed(AUDIO_BYTES_PER_TOKEN),
+            Media::Audio => {
+                let added = self.packed(1).files.div_ceil(AUDIO_BYTES_PER_TOKEN);
+                Self { audio: self.audio.saturating_add(added), ..Self::default() }
+            }
             // A video has no upper bound, whether it is inline or referenced.
             Media::Video => self.packed(1).with_unseen(),
             Media::File => self.packed(1),
@@ -208,6 +249,8 @@ struct Part<'a> {
     /// Whether one of its own [`PAYLOAD`] fields is a string.
     has_data: bool,
     evidence: Evidence,
+    /// Whether the object is inside one of the [`CALL_FIELDS`], where the model reads even a file as text.
+    is_in_call: bool,
 }
 
 impl<'a> Part<'a> {
@@ -218,6 +261,7 @@ impl<'a> Part<'a> {
             let Data { pdfs, text_file, .. } = self.add_string(name, word);
             prompt.pdfs = pdfs;
             prompt.text_files = text_file;
+            prompt = self.media_in_string(name, word).map_or(prompt, |media| prompt.of_media(media));
         }
 
         match name {
@@ -225,7 +269,8 @@ impl<'a> Part<'a> {
             "type" => self.kind = word.map(Text::word).unwrap_or_default(),
             "role" => self.role = word.map(|word| Role::named(&word.word())),
             "detail" => self.detail = word.and_then(|word| Detail::of(&word.word())).or(self.detail),
-            "image_url" => {
+            "citations" => prompt.has_citations = true,
+            "image_url" | "audio_url" => {
                 self.detail = self.detail.or(detail);
                 self.evidence = evidence.plus(self.evidence);
             }
@@ -240,7 +285,7 @@ impl<'a> Part<'a> {
                 prompt = prompt.of_media(evidence.media().unwrap_or(Media::File));
             }
             "image" | "audio" | "video" | "document" if is_media_block => prompt = prompt.of_media(Media::of(name)),
-            _ if TOOL_JSON.contains(&name) => {
+            _ if CALL_FIELDS.contains(&name) || matches!(name, "definition" | "tools") => {
                 prompt = prompt.plus(Prompt::text(syntax));
                 syntax = 0;
             }
@@ -264,6 +309,19 @@ impl<'a> Part<'a> {
         Data::default()
     }
 
+    /// Returns the kind of media that a string holds, if the string alone shows that.
+    fn media_in_string(&self, name: &str, string: Text<'a>) -> Option<Media> {
+        if self.is_in_call {
+            None
+        } else if name == "image" {
+            is_inline_image(string).then_some(Media::Image)
+        } else if string.starts_with("data:") && !TEXT_FIELDS.contains(&name) && !CALL_FIELDS.contains(&name) {
+            Data::read(string).evidence.media().filter(|media| *media == Media::Audio)
+        } else {
+            None
+        }
+    }
+
     fn add_prompt(&mut self, name: &str, value: Prompt) {
         self.refers |= matches!(name, "file_id" | "file_url" | "fileUri" | "file_uri" | "s3Location");
         self.has_url |= name == "url";
@@ -276,6 +334,11 @@ impl<'a> Part<'a> {
         } else {
             self.others = self.others.plus(value);
         }
+    }
+
+    fn is_inline_audio(&self) -> bool {
+        let is_inline = self.has_data && !self.refers && !self.evidence.is_link && !self.is_in_call;
+        is_inline && self.evidence.media() == Some(Media::Audio)
     }
 
     /// Returns the size of the whole object, now that its `type` shows what the payload is.
@@ -291,9 +354,10 @@ impl<'a> Part<'a> {
             },
             // These two are parts of Gemini's Interactions API.
             "audio" | "document" if self.has_uri && !is_inline => self.payload.with_unseen(),
-            "file" | "media" | "document_url" if is_link => self.payload.with_unseen(),
+            "file" | "media" | "document_url" | "audio_url" if is_link => self.payload.with_unseen(),
             // This one is LangChain's.
             "media" if self.has_data => self.payload.of_media(self.evidence.media().unwrap_or(Media::File)),
+            kind if self.is_inline_audio() && kind != "text" => self.payload.of_media(Media::Audio),
             "document" | "file" if self.has_data && !self.refers => self.payload.packed(1),
             "input_audio" | "audio" => self.payload.of_media(Media::Audio),
             "base64" | "redacted_thinking" | "audio_url" => self.payload.packed(1),
@@ -351,7 +415,10 @@ const PACKED: [&str; 9] = [
 ];
 
 /// The fields that hold a tool's arguments or result as JSON. The model reads that with its keys and punctuation.
-const TOOL_JSON: [&str; 6] = ["args", "arguments", "input", "json", "response", "result"];
+pub(super) const CALL_FIELDS: [&str; 6] = ["args", "arguments", "input", "json", "response", "result"];
+
+/// The fields whose string the model reads as text, even if it is a data URL.
+const TEXT_FIELDS: [&str; 9] = ["content", "context", "name", "output", "prompt", "query", "text", "thinking", "title"];
 
 /// The quotes and the separator of a key or a value.
 const PUNCTUATION_BYTES: u64 = 3;
@@ -386,7 +453,7 @@ impl Prompt {
         loop {
             let Parsed { prompt, role, .. } = match tokens.next()? {
                 Token::End => return Some((count, conversation.new_sizes())),
-                first => Parsed::read(first, &mut tokens, 1)?,
+                first => Parsed::read(first, &mut tokens, 1, false)?,
             };
 
             conversation.add(role, prompt.all_new().new);
@@ -428,11 +495,11 @@ impl<'a> Parsed<'a> {
 
     fn parse(json: &'a str) -> Option<Self> {
         let mut tokens = Tokens::new(json);
-        Self::read(tokens.next()?, &mut tokens, 0)
+        Self::read(tokens.next()?, &mut tokens, 0, false)
     }
 
-    /// Reads the value that begins with `first`, inside `depth` arrays and objects.
-    fn read(first: Token<'a>, tokens: &mut Tokens<'a>, depth: usize) -> Option<Self> {
+    /// Reads the value that begins with `first`, inside `depth` arrays and objects. See [`Part::is_in_call`].
+    fn read(first: Token<'a>, tokens: &mut Tokens<'a>, depth: usize, is_in_call: bool) -> Option<Self> {
         Some(match first {
             Token::Text(text) => Self { word: Some(text), ..Self::text(text.length? as u64) },
             Token::Word("null") => Self { syntax: "null".len() as u64, ..Self::default() },
@@ -448,17 +515,19 @@ impl<'a> Parsed<'a> {
                 let mut prompt = Prompt::default();
                 let mut syntax = 0;
                 while let Some(first) = tokens.next().filter(|token| !matches!(token, Token::End)) {
-                    let element = Self::read(first, tokens, depth + 1)?;
+                    let element = Self::read(first, tokens, depth + 1, is_in_call)?;
                     prompt = prompt.plus(element.prompt);
                     syntax += element.syntax + PUNCTUATION_BYTES;
                 }
                 Self { prompt, syntax, ..Self::default() }
             }
             Token::Object => {
-                let mut part = Part::default();
+                let mut part = Part { is_in_call, ..Part::default() };
                 while let Some(Token::Text(name)) = tokens.next() {
                     part.syntax += name.length? as u64 + 2 * PUNCTUATION_BYTES;
-                    part.add(&name.word(), Self::read(tokens.next()?, tokens, depth + 1)?);
+                    let name = name.word();
+                    let is_in_call = is_in_call || CALL_FIELDS.contains(&&*name);
+                    part.add(&name, Self::read(tokens.next()?, tokens, depth + 1, is_in_call)?);
                 }
 
                 let Part { detail, is_media_block, evidence, syntax, .. } = part;

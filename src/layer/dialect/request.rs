@@ -8,7 +8,8 @@ use bytes::Bytes;
 use super::BadRequest;
 use super::bulk::{Bulk, MAX_INLINE};
 use super::fields::{Fields, Json, not_fields};
-use super::json::{self, Text};
+use super::json::Text;
+use super::tools::fallbacks_max_tokens;
 
 /// The largest accepted `max_tokens`, far above any model's maximum.
 pub(super) const MAX_CAP: u64 = i32::MAX as u64;
@@ -21,7 +22,7 @@ const UNLIMITED_CAP: u64 = 4_096;
 pub(super) const MAX_CHOICES: u64 = 128;
 
 /// The names of `max_tokens` in the various APIs.
-const MAX_TOKENS_FIELDS: [&str; 3] = ["max_tokens", "max_completion_tokens", "max_output_tokens"];
+pub(super) const MAX_TOKENS_FIELDS: [&str; 3] = ["max_tokens", "max_completion_tokens", "max_output_tokens"];
 
 /// How much output a request asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -112,7 +113,8 @@ pub(super) fn output(fields: &Fields<'_>, min: u64) -> Result<Output, BadRequest
         choices = choices.max(count(config.get("candidateCount"), named, 1, MAX_CHOICES)?);
     }
 
-    Ok(Output { cap: cap.map(|cap| cap.max(overriding_cap(fields))), choices: choices.unwrap_or(1) })
+    let overriding = overriding_cap(fields).max(fallbacks_max_tokens(fields).unwrap_or(0));
+    Ok(Output { cap: cap.map(|cap| cap.max(overriding)), choices: choices.unwrap_or(1) })
 }
 
 /// Returns the maximum that only some servers obey: llama.cpp's `n_predict`, or a negative one, which means none.
@@ -138,38 +140,6 @@ fn count(value: Option<Json<'_>>, param: &'static str, min: u64, max: u64) -> Re
         Some(number) if (min..=max).contains(&number) => Ok(Some(number)),
         _ => Err(BadRequest::new(param, format!("'{param}' must be an integer between {min} and {max}"))),
     }
-}
-
-/// Returns the total size of the named fields' raw JSON, in bytes.
-pub(super) fn json_bytes(fields: &Fields<'_>, names: &[&str]) -> u64 {
-    let json_bytes = names.iter().filter_map(|name| fields.get(name)).map(|value| value.get().len() as u64);
-    json_bytes.fold(0, u64::saturating_add)
-}
-
-/// A summary of a request's tools.
-#[derive(Default)]
-pub(super) struct Tools {
-    pub(super) count: u64,
-    /// Number of tools that the caller defines. The others are built in and have their own `type`.
-    pub(super) custom: u64,
-    /// Whether any tool runs at the upstream and adds its results to the prompt.
-    pub(super) searches: bool,
-}
-
-/// Type prefixes of server-side tools.
-const SERVER_TOOLS: [&str; 6] = ["web_search", "web_fetch", "file_search", "code_execution", "code_interpreter", "mcp"];
-
-/// Summarizes a request's tools. Returns `None` if `tools` is not an array of objects.
-pub(super) fn tools(fields: &Fields<'_>) -> Option<Tools> {
-    let mut tools = Tools::default();
-    for tool in json::elements(fields.get("tools").map_or("[]", Json::get))? {
-        let [kind] = json::pick(tool, ["type"])?;
-        let kind = kind.map_or("custom", |kind| kind.trim_matches('"'));
-        tools.count += 1;
-        tools.custom += u64::from(kind == "custom");
-        tools.searches |= SERVER_TOOLS.iter().any(|known| kind.starts_with(known));
-    }
-    Some(tools)
 }
 
 /// Returns the body with `stream_options.include_usage` set, or `None` if the caller already set it.

@@ -21,9 +21,14 @@ use crate::{Claim, Quota, Unit};
 pub struct Demand {
     /// The upper bound of the prompt.
     pub(in crate::layer) prompt: u64,
-    /// The estimate of the prompt, apart from `guessed_files`.
+    /// That bound without what is guessed.
+    pub(in crate::layer) known_prompt: u64,
+    /// The least that is reserved as the prompt's bound, if the limits have room for it.
+    floor: u64,
+    /// The estimate of the prompt, apart from `guessed`.
     expected_prompt: u64,
-    guessed_files: u64,
+    /// The estimate of its files and of the text in unknown fields.
+    guessed: u64,
     /// The tokenizer's count of the prompt, or else an estimate from its size. It is discounted if it is at all deployments.
     pub(in crate::layer) parts: PromptParts,
     /// A likely lower bound on the prompt's tokens.
@@ -86,7 +91,9 @@ impl Demand {
     /// Returns the demand of a request that any of these deployments may serve. Without any, the defaults apply.
     pub fn new<'a>((call, prompts): (&Call, &Prompts), deployments: impl IntoIterator<Item = &'a Meter>) -> Self {
         // Any of the deployments may serve the request, so each of these takes the least favourable value.
+        let known = prompts.without_guesses();
         let mut prompt = None;
+        let mut known_prompt = None;
         let mut counted_text = None;
         let mut default_cap = None;
         let mut caching: Option<Caching> = None;
@@ -100,29 +107,37 @@ impl Demand {
             // `on_arrival` returns `None` for a provider that counts actual usage, whatever its arguments are.
             counts_cap |= meter.counts().on_arrival(0, 0).is_some();
             prompt = prompt.max(Some(meter.prompt_bound(prompts)));
+            known_prompt = known_prompt.max(Some(meter.prompt_bound(&known)));
             default_cap = default_cap.max(Some(meter.terms().default_max_tokens));
             is_strict |= meter.terms().reserve == Reserve::Bound;
         }
 
         let prompt = prompt.unwrap_or_else(|| prompts.bound(Tokenizer::Bytes, ImageTokens::default()));
         let sizes = prompts.sizes(ImageTokens::default());
-        let text = sizes.expected_of(Kind::Text, &FIRST_DENSITIES).min(prompt);
+        let known_prompt = known_prompt.unwrap_or_else(|| known.bound(Tokenizer::Bytes, ImageTokens::default()));
+        let known_sizes = known.sizes(ImageTokens::default());
+        let known_text = known_sizes.expected_of(Kind::Text, &FIRST_DENSITIES);
+        let guessed_text = sizes.expected_of(Kind::Text, &FIRST_DENSITIES) - known_text;
+        let text = known_text.min(known_prompt);
         let default_cap = default_cap.unwrap_or(Metering::default().default_max_tokens);
         let parts = prompts.parts(&sizes, counted_text, caching.unwrap_or(Caching::NoDiscount));
+        let guessed = parts.files().saturating_add(guessed_text);
 
         Self {
             prompt,
+            known_prompt,
+            floor: prompts.floor,
             parts,
             default_cap,
             known_output: 0,
             counts_cap,
             // Without any deployment the model is unknown, so it may reason.
             may_reason: may_reason != Some(false),
-            expected_prompt: sizes.expected(&FIRST_DENSITIES).saturating_sub(parts.files()),
-            guessed_files: parts.files(),
+            expected_prompt: sizes.expected(&FIRST_DENSITIES).saturating_sub(guessed),
+            guessed,
             // Estimates are slightly above the mean, so only 80% of the text's estimate counts.
             min_prompt: sizes.tokens.saturating_add(text - text / PROMPT_TOLERANCE_DIVISOR),
-            least_count: (sizes.of[Kind::Text as usize] / MAX_BYTES_PER_TOKEN).min(prompt),
+            least_count: (known_sizes.of[Kind::Text as usize] / MAX_BYTES_PER_TOKEN).min(known_prompt),
             cap: call.cap.unwrap_or(default_cap),
             is_capped: call.cap.is_some(),
             choices: call.choices,
@@ -163,7 +178,11 @@ impl Demand {
     /// concurrent requests fit under small limits.
     pub(in crate::layer) fn bound(&self, capacity: Capacity) -> Claim {
         let cap = if self.is_capped || self.is_strict { self.cap } else { self.default_output(capacity) };
-        Claim::prompt_and_output(self.prompt, cap.saturating_mul(self.choices))
+        let output = cap.saturating_mul(self.choices);
+
+        // A guess and the floor take only what the limits can hold beside the output.
+        let room = capacity.0.amount(Unit::Tokens).saturating_sub(output).min(capacity.0.amount(Unit::InputTokens));
+        Claim::prompt_and_output(self.prompt.max(self.floor).min(room).max(self.known_prompt), output)
     }
 
     /// Returns the demand of a request whose overrun will be repaid. Its bound is what the request is expected to use.
@@ -196,7 +215,8 @@ impl Demand {
         let prompt = self.expected_charge(capacity.for_part(Unit::InputTokens), forecast);
         // Cached text may be free, so it never makes a request too large.
         let min_prompt = if self.parts.is_discounted { 0 } else { self.min_prompt };
-        let demand = Self { prompt, expected_prompt: prompt, guessed_files: 0, min_prompt, ..demand };
+        let known_prompt = prompt.min(self.known_prompt);
+        let demand = Self { prompt, known_prompt, floor: 0, expected_prompt: prompt, guessed: 0, min_prompt, ..demand };
 
         // Unreported usage is never repaid, so a request that may end like that must not get in with a window's remainder.
         Self { is_strict: forecast.is_unreported && capacity.fits(demand.bound(capacity)), ..demand }
@@ -221,7 +241,9 @@ impl Demand {
 
         let files = expected(parts.new_files, history.of_new_files(parts)).min(history.most_for_files(capacity));
         let new = expected(parts.new, history.of_new(parts));
-        new.saturating_add(cached).saturating_add(files).min(self.prompt)
+        let most = self.prompt.min(self.known_prompt.saturating_add(capacity / GUESSED_INPUT_DIVISOR));
+        let shown = new.saturating_add(cached).saturating_add(files).min(most);
+        shown.saturating_add(history.of_hidden(parts, capacity))
     }
 
     /// Returns the reservation if the caller has no other request in flight.
@@ -233,7 +255,7 @@ impl Demand {
 
     /// Returns the least that must be left of a quota for the request, whatever a tokenizer counts.
     pub(in crate::layer) fn least(&self, capacity: Capacity, quota: Quota) -> u64 {
-        let estimate = Self { expected_prompt: self.least_count, guessed_files: 0, ..*self }.estimate(capacity);
+        let estimate = Self { expected_prompt: self.least_count, guessed: 0, ..*self }.estimate(capacity);
         // A request that reserves an estimate is admitted while 10% of the limit is left, however large that is.
         let remainder = quota.for_callers().map_or(0, |slice| slice.amount() / REMAINDER_DIVISOR);
         estimate.amount(quota.unit()).min(remainder.max(1))
@@ -264,9 +286,9 @@ impl Demand {
             .clamp(1, FIRST_OUTPUT)
             .max(self.known_output)
             .min(self.cap);
-        // Files are only guessed, so they take at most a third of the limit, and cannot block all other requests.
-        let files = self.guessed_files.min(capacity.for_part(Unit::InputTokens) / GUESSED_INPUT_DIVISOR);
-        let prompt = self.expected_prompt.saturating_add(files).min(self.prompt);
+        // A guess takes at most a third of the limit, so that it cannot block all other requests.
+        let guessed = self.guessed.min(capacity.for_part(Unit::InputTokens) / GUESSED_INPUT_DIVISOR);
+        let prompt = self.expected_prompt.saturating_add(guessed).min(self.prompt);
 
         let estimate = Claim::prompt_and_output(prompt, output.saturating_mul(self.choices));
         if self.min_prompt <= capacity.for_part(Unit::InputTokens) {

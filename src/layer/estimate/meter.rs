@@ -462,15 +462,15 @@ impl Meter {
             (Reserve::Bound | Reserve::Auto, Some(max_output)) => max_output,
             (Reserve::Learned, _) | (Reserve::Auto, None) => {
                 let estimate = long_output.unwrap_or(self.metering.default_max_tokens).saturating_mul(call.choices);
-                self.fitting(prompt.bound, max_output.map_or(estimate, |max_output| max_output.min(estimate)))
+                self.fitting(prompt.known_bound, max_output.map_or(estimate, |max_output| max_output.min(estimate)))
             }
         };
-        // This is the claim by the prompt's upper bound. With `reserve: auto`, the expected usage may replace it.
-        let claim = self.counting.claim(prompt.bound, output);
         if self.metering.reserve != Reserve::Auto {
-            return claim;
+            return self.counting.claim(self.fitting_bound(prompt, output), output);
         }
 
+        // The floor is left to slow start, because a response without usage is charged this claim.
+        let claim = self.counting.claim(prompt.bound, output);
         let expected = self.expected(call, prompt, max_output);
         // Output limits count generated tokens rather than `max_tokens`, so reserve the expected output.
         let output = expected.amount(Unit::OutputTokens);
@@ -479,6 +479,13 @@ impl Meter {
         } else {
             expected
         }
+    }
+
+    /// Returns a prompt's bound with as much of its guesses and its floor as the limits can hold beside this output.
+    fn fitting_bound(&self, prompt: PromptTokens, output: u64) -> u64 {
+        let beside_output = self.capacity(&[Unit::Tokens]).saturating_sub(output.saturating_mul(self.counting.output));
+        let room = beside_output.min(self.capacity(&[Unit::InputTokens]));
+        prompt.bound.max(prompt.floor).min(room).max(prompt.known_bound)
     }
 
     /// Returns whether a request reserves its expected usage however small its upper bound is.
@@ -567,6 +574,10 @@ impl Meter {
 #[derive(Clone, Copy, Debug)]
 struct PromptTokens {
     bound: u64,
+    /// The bound without what is guessed.
+    known_bound: u64,
+    /// The least that is reserved as the bound, if the limits have room for it.
+    floor: u64,
     expected: u64,
     /// The count expected from a provider that estimates tokens from the request alone.
     estimated: u64,

@@ -3,6 +3,9 @@
 pub(super) mod caller_history;
 pub(super) mod callers;
 pub(super) mod demand;
+#[cfg(test)]
+mod guess_tests;
+mod hidden_input;
 pub(super) mod history;
 pub(super) mod in_flight;
 pub(super) mod meter;

@@ -38,6 +38,15 @@ pub struct Prompts {
     bytes: u64,
     o200k: Option<u64>,
     cl100k: Option<u64>,
+    /// The part of each bound that is a guess, which never makes a request too large.
+    guessed: u64,
+    /// The parts of that guess which are for the text in unknown fields, and for hosted tools.
+    guessed_text: u64,
+    pub(super) guessed_for_tools: u64,
+    /// See [`Prompt::fingerprint`].
+    pub(super) fingerprint: u32,
+    /// The least that is reserved as the bound, if the limit has room for it. It is not part of the bounds.
+    pub(in crate::layer) floor: u64,
     only_counted: bool,
     /// Whether the upstream runs tools and adds their results to the prompt.
     pub(in crate::layer) has_server_tools: bool,
@@ -137,6 +146,11 @@ impl Prompts {
             is_stream: prompt.is_stream || dialect.always_streams(),
             has_own_tier: prompt.has_own_tier,
             inputs: prompt.inputs,
+            guessed: prompt.guessed_content().saturating_add(prompt.guessed_text),
+            guessed_text: prompt.guessed_text,
+            guessed_for_tools: prompt.guessed_for_tools(),
+            fingerprint: prompt.fingerprint,
+            floor: prompt.floor.into(),
             image_tokens: prompt.image_rule(&call.model),
             ..Self::new(call)
         }
@@ -173,6 +187,23 @@ impl Prompts {
     pub(crate) fn within(self, windows: impl IntoIterator<Item = Option<u64>>) -> Self {
         let context_window = windows.into_iter().map(|window| window.unwrap_or(DEFAULT_CONTEXT_WINDOW)).max();
         Self { context_window, ..self }
+    }
+
+    /// Returns the bounds of what the prompt is known to have.
+    pub(in crate::layer) fn without_guesses(&self) -> Self {
+        let known = |bound: u64| bound.saturating_sub(self.guessed);
+        let [text, images, files, _] = self.sizes.of;
+        Self {
+            sizes: Sizes { of: [text.saturating_sub(self.guessed_text), images, files, 0], ..self.sizes },
+            bytes: known(self.bytes),
+            o200k: self.o200k.map(known),
+            cl100k: self.cl100k.map(known),
+            guessed: 0,
+            guessed_text: 0,
+            guessed_for_tools: 0,
+            floor: 0,
+            ..*self
+        }
     }
 
     /// Returns the tokens of the prompt's text, if this tokenizer has counted any of it.
@@ -224,8 +255,15 @@ impl Prompts {
         let is_discounted = caching != Caching::NoDiscount;
         let is_unmarked = caching == Caching::WithMarkers && self.lacks_cache_marker;
         let has_pages = self.pdfs.are_most_of(self.sizes.of[Kind::Files as usize]);
-        let mut parts =
-            PromptParts { new: sizes.tokens, is_discounted, is_unmarked, has_pages, ..PromptParts::default() };
+        let mut parts = PromptParts {
+            new: sizes.tokens,
+            is_discounted,
+            is_unmarked,
+            has_pages,
+            fingerprint: self.fingerprint,
+            bound: self.bytes,
+            ..PromptParts::default()
+        };
 
         for kind in KINDS.into_iter().filter(|kind| sizes.of[*kind as usize] > 0) {
             let all = match (kind, counted_text) {

@@ -2,6 +2,7 @@
 //!
 //! Invariant: a prompt teaches only the ratio of its largest part, so cached conversations never make a document cheap.
 
+use super::hidden_input::HiddenInput;
 use crate::layer::tuning::{DENSE_FILE_FACTOR, GUESSED_INPUT_DIVISOR, HISTORY, MIN_HISTORY};
 
 /// The weight that a moving average keeps with each new sample.
@@ -31,6 +32,10 @@ pub(in crate::layer) struct PromptParts {
     pub(super) is_unmarked: bool,
     /// Whether the files' estimate comes mostly from counted pages, and not from their bytes.
     pub(super) has_pages: bool,
+    /// A hash of the names of the fields that may add input which the request does not show, or 0 if there are none.
+    pub(super) fingerprint: u32,
+    /// The upper bound of the whole prompt, without a tokenizer.
+    pub(super) bound: u64,
 }
 
 impl PromptParts {
@@ -87,11 +92,18 @@ pub(in crate::layer) struct PromptHistory {
     new_files: [MovingRatio; 2],
     /// What a prompt's files have recently cost. It rises at once, and falls halfway to each cheaper sample.
     file_tokens: u64,
+    hidden: HiddenInput,
 }
 
 impl PromptHistory {
     /// Records the reported charge of a prompt.
     pub(in crate::layer) fn record(&mut self, parts: PromptParts, charged: u64) {
+        // Only a charge above the bound proves that the upstream has added input.
+        let has_hidden = parts.fingerprint != 0 && charged > parts.bound;
+        let hidden = if has_hidden { charged.saturating_sub(parts.total()) } else { 0 };
+        self.hidden.record(parts.fingerprint, hidden);
+        let charged = charged - hidden;
+
         // One expensive file must not keep all later ones out, because a rejected file corrects nothing.
         self.file_tokens -= self.file_tokens / HISTORY as u64;
 
@@ -125,6 +137,12 @@ impl PromptHistory {
         let parts = PromptParts { cached_files: 0, new_files: 0, ..parts };
         let learned = self.of_new(parts).saturating_add(self.of_cached_text(parts).unwrap_or(0));
         self.record(parts, learned.max(parts.total()));
+    }
+
+    /// Returns what the upstream is expected to add to the prompt. It takes at most a third of a limit, because a request
+    /// that is never admitted would never correct it.
+    pub(super) fn of_hidden(&self, parts: PromptParts, capacity: u64) -> u64 {
+        self.hidden.of(parts.fingerprint).min(capacity / GUESSED_INPUT_DIVISOR)
     }
 
     /// Returns the expected charge for the cached parts under a limit, if any is known.

@@ -12,8 +12,8 @@ use super::list::PriceList;
 use super::rates::{Part, Price, SearchFee};
 use super::reported::Reported;
 use crate::Usd;
-use crate::layer::dialect::other_models::other_models;
 use crate::layer::dialect::prompt_size::{FIRST_DENSITIES, Kind};
+use crate::layer::dialect::tools::{Source, other_models};
 use crate::layer::dialect::{Bulk, CacheUse, Call, Other, Report, Usage};
 use crate::layer::estimate::demand::Demand;
 use crate::layer::estimate::meter::Meter;
@@ -83,7 +83,8 @@ impl Quote {
             return Err(Blocked::UnpricedEndpoint);
         }
 
-        let others = other_models(body, bulk);
+        let others = other_models(body, bulk).into_iter().filter(|model| model.source != Source::Tool);
+        let others = Vec::from_iter(others.map(|model| model.name));
         let may_cost = |parts: &[Part]| prices.own.has_any(parts) || !others.is_empty() || prices.is_router();
         let prices_long_cache = may_cost(&[Part::CacheWrite1h, Part::CacheWrite12h]);
         let prices_audio = may_cost(&[Part::AudioInput, Part::VideoInput, Part::AudioOutput]);

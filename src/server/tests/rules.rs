@@ -113,6 +113,7 @@ async fn model_of_a_limited_group_cannot_be_named_from_outside() {
     let bench = start(&rules, GROUPS).await;
     for mut fields in [
         json!({"tools": [{"type": "advisor_1", "model": "claude-opus"}]}),
+        json!({"messages": [{"content": [{"tool": {"definition": {"type": "advisor_1", "model": "claude-opus"}}}]}]}),
         json!({"fallbacks": [{"model": "best"}]}),
         json!({"models": ["pro-1"]}),
         json!({"models": vec!["haiku"; 33]}),

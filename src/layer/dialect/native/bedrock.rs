@@ -6,21 +6,24 @@ use serde_json::value::RawValue;
 
 use super::parts::{content, nested_count};
 use crate::layer::dialect::anthropic_messages::TOKENS_OF_TOOLS;
+use crate::layer::dialect::extras::Extras;
 use crate::layer::dialect::fields::Fields;
-use crate::layer::dialect::request::{self, MAX_CAP, Output};
+use crate::layer::dialect::request::{MAX_CAP, Output};
 use crate::layer::dialect::text::TextBytes;
 use crate::layer::dialect::{BadRequest, Event, Prompt, Report};
+
+const CONTENT: [&str; 3] = ["messages", "system", "promptVariables"];
 
 /// The field whose members Bedrock adds to the model's own request.
 const ADDITIONAL: &str = "additionalModelRequestFields";
 
 pub(super) fn request(fields: &Fields<'_>) -> Result<(Prompt, Output), BadRequest> {
-    let content = content(fields, &["messages", "system", "promptVariables"])?;
-    let template = fields.get("toolConfig").map_or(0, |_| TOKENS_OF_TOOLS);
-    let beside = Prompt::text(template + request::json_bytes(fields, &["toolConfig", "outputConfig", ADDITIONAL]));
+    let template = Prompt::text(fields.get("toolConfig").map_or(0, |_| TOKENS_OF_TOOLS));
+    let conversation = content(fields, &CONTENT)?.plus(template);
+    let prompt = Extras::of(fields, &CONTENT).with_tool_definitions().beside_conversation(conversation);
 
     let cap = nested_count(fields, &["inferenceConfig", ADDITIONAL], &["maxTokens", "max_tokens"], MAX_CAP)?;
-    Ok((content.plus(beside), Output { cap, choices: 1 }))
+    Ok((prompt, Output { cap, choices: 1 }))
 }
 
 /// Reads a response, or one event. A stream reports its usage once, in its last event.

@@ -6,6 +6,7 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::parts::content;
+use crate::layer::dialect::extras::Extras;
 use crate::layer::dialect::fields::Fields;
 use crate::layer::dialect::image::{Detail, Images};
 use crate::layer::dialect::request::{self, Output};
@@ -34,6 +35,7 @@ pub(super) fn request(fields: &Fields<'_>) -> Result<(Prompt, Output), BadReques
 
     let image = Prompt { images: Images::one(Detail::Auto), ..Prompt::default() };
     let prompt = std::iter::repeat_n(image, images).fold(content(fields, &INPUTS)?, Prompt::plus);
+    let prompt = Extras::of(fields, &[&INPUTS[..], &IMAGES].concat()).beside_input(prompt);
     let inputs = (count(&INPUTS) + images) as u64;
     Ok((prompt.all_new().with_inputs(inputs), Output { cap: Some(0), choices: 1 }))
 }

@@ -5,27 +5,21 @@ use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 
 use super::parts::{content, nested_count};
+use crate::layer::dialect::extras::Extras;
 use crate::layer::dialect::fields::Fields;
-use crate::layer::dialect::request::{self, MAX_CAP, MAX_CHOICES, Output};
+use crate::layer::dialect::request::{MAX_CAP, MAX_CHOICES, Output};
 use crate::layer::dialect::text::TextBytes;
-use crate::layer::dialect::{BadRequest, Event, Prompt, Report, json};
+use crate::layer::dialect::{BadRequest, Event, Prompt, Report};
 
+const CONTENT: [&str; 3] = ["contents", "systemInstruction", "system_instruction"];
 const CONFIG: [&str; 2] = ["generationConfig", "generation_config"];
 
 pub(super) fn request(fields: &Fields<'_>) -> Result<(Prompt, Output), BadRequest> {
-    let content = content(fields, &["contents", "systemInstruction", "system_instruction"])?;
-    let tools = fields.get("tools").and_then(|tools| json::elements(tools.get())).into_iter().flatten();
-    let beside = Prompt {
-        unseen: u32::from(fields.get("cachedContent").or(fields.get("cached_content")).is_some()),
-        // All other tools run at Google, which adds their results to the prompt.
-        searches: tools.flat_map(json::members).any(|(kind, _)| !kind.starts_with("function")),
-        // The model reads a schema with its keys.
-        ..Prompt::text(request::json_bytes(fields, &["tools", CONFIG[0], CONFIG[1]]))
-    };
+    let prompt = Extras::of(fields, &CONTENT).beside_conversation(content(fields, &CONTENT)?);
 
     let cap = nested_count(fields, &CONFIG, &["maxOutputTokens", "max_output_tokens"], MAX_CAP)?;
     let choices = nested_count(fields, &CONFIG, &["candidateCount", "candidate_count"], MAX_CHOICES)?;
-    Ok((content.plus(beside), Output { cap, choices: choices.unwrap_or(1) }))
+    Ok((prompt, Output { cap, choices: choices.unwrap_or(1) }))
 }
 
 #[derive(Default, Deserialize)]

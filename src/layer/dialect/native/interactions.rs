@@ -4,13 +4,13 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 
 use super::parts::{content, nested_count};
+use crate::layer::dialect::extras::Extras;
 use crate::layer::dialect::fields::Fields;
 use crate::layer::dialect::request::{self, MAX_CAP, Output};
 use crate::layer::dialect::text::TextBytes;
-use crate::layer::dialect::{BadRequest, Event, Prompt, Report, json};
+use crate::layer::dialect::{BadRequest, Event, Prompt, Report};
 
-/// The fields that refer to content which Google stores.
-const STORED: [&str; 3] = ["previous_interaction_id", "cached_content", "continuation_token"];
+const CONTENT: [&str; 2] = ["input", "system_instruction"];
 
 /// Returns the name of the request's model or agent, which selects its deployments.
 pub(super) fn model(fields: &Fields<'_>) -> Result<String, BadRequest> {
@@ -23,16 +23,10 @@ pub(super) fn model(fields: &Fields<'_>) -> Result<String, BadRequest> {
 }
 
 pub(super) fn request(fields: &Fields<'_>) -> Result<(Prompt, Output), BadRequest> {
-    let mut tools = fields.get("tools").and_then(|tools| json::elements(tools.get())).into_iter().flatten();
-    let runs_at_google = |tool| json::pick(tool, ["type"]) != Some([Some(r#""function""#)]);
-    let beside = Prompt {
-        unseen: u32::from(STORED.iter().any(|name| fields.get(name).is_some())),
-        searches: fields.get("agent").is_some() || tools.any(runs_at_google),
-        ..Prompt::text(request::json_bytes(fields, &["tools", "response_format"]))
-    };
+    let prompt = Extras::of(fields, &CONTENT).beside_conversation(content(fields, &CONTENT)?);
 
     let cap = nested_count(fields, &["generation_config"], &["max_output_tokens"], MAX_CAP)?;
-    Ok((content(fields, &["input", "system_instruction"])?.plus(beside), Output { cap, choices: 1 }))
+    Ok((prompt, Output { cap, choices: 1 }))
 }
 
 /// Reads an interaction. Its usage counts once it has stopped running.

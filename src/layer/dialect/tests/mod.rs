@@ -5,6 +5,8 @@ mod conversation;
 #[cfg(feature = "server")]
 mod files;
 mod memory;
+#[cfg(feature = "server")]
+mod tools;
 
 use proptest::prelude::*;
 

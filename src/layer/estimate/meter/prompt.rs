@@ -27,13 +27,20 @@ impl Meter {
         let learned = self.densities(prompts);
         let capacity = self.capacity(&[Unit::Tokens, Unit::InputTokens]);
         // `by_size` is the estimate of the files from their size, and `unseen` that of content stored at the upstream.
-        let [text, images, by_size, unseen] = KINDS.map(|kind| sizes.expected_of(kind, &learned));
+        let [all_text, images, by_size, unseen] = KINDS.map(|kind| sizes.expected_of(kind, &learned));
+
+        // The model may not read the text in unknown fields, so that takes at most a third of the limit.
+        let known = prompts.without_guesses();
+        let known_sizes = self.sizes(&known);
+        let known_text = known_sizes.expected_of(Kind::Text, &learned);
+        let text = all_text.min(known_text.saturating_add(capacity / GUESSED_INPUT_DIVISOR));
+
         let has_files = sizes.of[Kind::Files as usize] > 0;
         let files = if has_files { self.files(prompts, by_size, capacity) } else { FileTokens::default() };
 
         // With a discount, the densities may be those of cached conversations.
         let is_discounted = self.metering.has_cache_discount();
-        let uncached = if is_discounted { self.history.parts().of_uncached_text(self.parts(prompts)) } else { 0 };
+        let uncached = if is_discounted { self.history.parts().of_uncached_text(self.parts(&known)) } else { 0 };
 
         let lower_unseen = lower(&sizes, Kind::Unseen, unseen);
         // A provider that counts on arrival refunds nothing, so a guess takes at most 5% of the limit there.
@@ -42,18 +49,27 @@ impl Meter {
         // Content stored at the upstream has no true bound, so its learned size applies to small requests too.
         let unseen = unseen.min((capacity / GUESSED_INPUT_DIVISOR).max(lower_unseen));
         let beyond = if self.metering.reserve == Reserve::Auto { unseen - lower_unseen } else { 0 };
-        let most = bound.saturating_add(beyond);
+        let may_hide_input = prompts.fingerprint != 0 && sizes.of[Kind::Unseen as usize] == 0;
+        let hidden = if may_hide_input { self.history.parts().of_hidden(self.parts(prompts), capacity) } else { 0 };
+        let most = bound.saturating_add(beyond).saturating_add(hidden);
 
         // Cached text may be free.
-        let least_text =
-            if self.metering.cached_input.is_some() { 0 } else { lower(&sizes, Kind::Text, text).min(bound) };
+        let least_text = if self.metering.cached_input.is_some() {
+            0
+        } else {
+            lower(&known_sizes, Kind::Text, known_text).min(bound)
+        };
 
         // `sizes.tokens` is input that is given as token ids, which needs no estimate.
         let sum = |parts: &[u64]| parts.iter().fold(sizes.tokens, |sum, part| sum.saturating_add(*part));
         PromptTokens {
             bound: most,
-            expected: sum(&[text, images, unseen]).max(uncached).saturating_add(files.expected).min(most),
-            estimated: sum(&[text, images, guessed, files.on_arrival]).min(bound),
+            known_bound: self.prompt_bound(&known),
+            floor: prompts.floor,
+            expected: sum(&[text, images, unseen, hidden]).max(uncached).saturating_add(files.expected).min(most),
+            // A provider that counts on arrival has not run its tools by then.
+            estimated: sum(&[text, images, guessed, files.on_arrival])
+                .min(bound.saturating_sub(prompts.guessed_for_tools)),
             // Estimates are slightly above the mean, so only 80% of the text's estimate must fit.
             least: sum(&[least_text - least_text / PROMPT_TOLERANCE_DIVISOR, files.least.min(bound)]),
         }

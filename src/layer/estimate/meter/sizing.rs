@@ -150,7 +150,8 @@ impl<'a> Sizing<'a> {
         let history = meter.history.parts();
         // The cap of 5% never takes the prompt below its expected tokens, or below those of its new files.
         let files = history.of_new_files(parts).min(history.most_for_files(for_input));
-        let prompt = prompt.bound.min(prompt.expected.max(files).max(for_input / SMALL_REQUEST_DIVISOR)).min(for_input);
+        let bound = prompt.bound.max(prompt.floor);
+        let prompt = bound.min(prompt.expected.max(files).max(for_input / SMALL_REQUEST_DIVISOR)).min(for_input);
 
         // `default_max_tokens` is no bound, so a request without `max_tokens` is allowed twice as much.
         // `weighted` is the number of output tokens that fit into the limit on total tokens, given their weight.

@@ -54,7 +54,9 @@ impl Authenticated {
 
         let escaped =
             |model: &str| self.group_of(model, models).filter(|group| self.escapes(model, group, &head.headers));
-        let mut names = other_models(&call.body, bulk);
+        let others = other_models(&call.body, bulk);
+        let has_too_many = others.len() > MAX_OTHER_MODELS;
+        let mut names = Vec::from_iter(others.into_iter().map(|model| model.name));
 
         // The upstream's own choice of fallbacks has an empty name too, and so do LiteLLM's rules, which the proxy applies.
         let is_litellms = || {
@@ -63,7 +65,7 @@ impl Authenticated {
         let is_default =
             || parts::field(&call.body, "fallbacks").is_some_and(|json| json.starts_with('"') || is_litellms());
         // If the other models cannot be determined, the request might use any group.
-        let is_unreadable = names.len() > MAX_OTHER_MODELS
+        let is_unreadable = has_too_many
             || (names.iter().any(String::is_empty) && !is_default())
             || call.other_model_field() == Some("model");
 
