@@ -29,25 +29,16 @@ impl<'a> Reservation<'a> {
 
     /// Reserves the hits, waiting for other pods if they hold the quota.
     pub(super) async fn acquire(&mut self) {
-        // Only a refund fits before it is acquired.
-        if self.fits {
+        // Only a refund fits before it is acquired. Nothing else fits a limit of 0, not even zero hits.
+        if self.fits || self.limit == 0 {
             return;
         }
 
-        self.fits = match (self.limit, self.hits) {
-            (0, hits) => hits == 0,
-            (_, 0) => {
-                self.denied = check_within_limit(self.caller).await.err();
-                self.denied.is_none()
-            }
-            (_, hits) => {
-                match self.caller.acquire_once(claim(hits)).await {
-                    Ok(permit) => self.permit = Some(permit),
-                    Err(rejected) => self.denied = Some(rejected.denied),
-                }
-                self.permit.is_some()
-            }
-        };
+        match reserve(self.caller, self.hits).await {
+            Ok(permit) => self.permit = permit,
+            Err(denied) => self.denied = Some(denied),
+        }
+        self.fits = self.denied.is_none();
     }
 
     pub(super) const fn fits(&self) -> bool {
@@ -87,6 +78,20 @@ impl Drop for Reservation<'_> {
             None => {}
         }
     }
+}
+
+/// Returns whether hits would fit into a limit now, without charging them.
+pub(super) async fn would_fit(caller: &Caller, limit: u32, hits: u64) -> bool {
+    // The permit is dropped at once, which refunds it.
+    limit > 0 && reserve(caller, hits).await.is_ok()
+}
+
+/// Reserves hits. Zero hits need no permit.
+async fn reserve(caller: &Caller, hits: u64) -> Result<Option<CallerPermit>, Denied> {
+    if hits == 0 {
+        return check_within_limit(caller).await.map(|()| None);
+    }
+    caller.acquire_once(claim(hits)).await.map(Some).map_err(|rejected| rejected.denied)
 }
 
 /// Checks that usage is at most the limit. Envoy makes this zero-hit check before a request whose real cost it

@@ -1,4 +1,6 @@
 //! The protobuf JSON mapping of the rate limit messages, for the `/json` endpoint.
+//!
+//! As in gRPC, unknown fields are ignored, so that a newer client's calls are still counted.
 
 use prost_types::value::Kind;
 use prost_types::{ListValue, Struct};
@@ -8,18 +10,23 @@ use serde_json::{Map, Value, json};
 use super::message::{Code, Descriptor, Entry, Override, RateLimitResponse, Request, Status};
 use crate::config::model::rules::Period;
 
+/// The names of the values of `quota_mode`, indexed by number.
+const QUOTA_MODES: [&str; 4] = ["DEFAULT", "CHECK_AND_CONSUME", "CHECK", "CONSUME"];
+
 #[derive(Deserialize)]
-#[serde(deny_unknown_fields, default, rename_all = "camelCase")]
+#[serde(default, rename_all = "camelCase")]
 #[derive(Default)]
 struct JsonRequest {
     domain: String,
     descriptors: Vec<JsonDescriptor>,
     #[serde(alias = "hits_addend")]
     hits_addend: Number,
+    #[serde(alias = "quota_mode")]
+    quota_mode: Option<Name>,
 }
 
 #[derive(Default, Deserialize)]
-#[serde(deny_unknown_fields, default, rename_all = "camelCase")]
+#[serde(default, rename_all = "camelCase")]
 struct JsonDescriptor {
     entries: Vec<JsonEntry>,
     limit: Option<JsonLimit>,
@@ -30,18 +37,20 @@ struct JsonDescriptor {
 }
 
 #[derive(Default, Deserialize)]
-#[serde(deny_unknown_fields, default)]
+#[serde(default)]
 struct JsonEntry {
     key: String,
     value: String,
 }
 
 #[derive(Default, Deserialize)]
-#[serde(deny_unknown_fields, default, rename_all = "camelCase")]
+#[serde(default, rename_all = "camelCase")]
 struct JsonLimit {
     #[serde(alias = "requests_per_unit")]
     requests_per_unit: Number,
     unit: Name,
+    #[serde(alias = "unit_multiplier")]
+    unit_multiplier: Option<Number>,
 }
 
 /// An integer, which protobuf JSON also allows as a string.
@@ -94,6 +103,10 @@ pub(super) fn read(text: &[u8]) -> Option<Request> {
                     Name::Number(number) => number,
                     Name::Text(name) => Period::number_of(&name)?,
                 },
+                unit_multiplier: match limit.unit_multiplier {
+                    None => None,
+                    Some(multiplier) => Some(u32::try_from(multiplier.read()?).ok()?),
+                },
             }),
         };
 
@@ -107,8 +120,13 @@ pub(super) fn read(text: &[u8]) -> Option<Request> {
         Some(Descriptor { entries: entries.collect(), limit, hits_addend, is_negative_hits })
     });
 
+    let quota_mode = match request.quota_mode.unwrap_or_default() {
+        Name::Number(number) => number,
+        Name::Text(name) => QUOTA_MODES.iter().position(|known| *known == name)? as i32,
+    };
+
     let hits_addend = u32::try_from(request.hits_addend.read()?).ok()?;
-    Some(Request { domain: request.domain, descriptors: descriptors.collect::<Option<_>>()?, hits_addend })
+    Some(Request { domain: request.domain, descriptors: descriptors.collect::<Option<_>>()?, hits_addend, quota_mode })
 }
 
 /// Converts a response to JSON. Fields with default values are omitted.
@@ -125,6 +143,9 @@ pub(super) fn write(response: &RateLimitResponse) -> Value {
     }
     if let Some(metadata) = &response.dynamic_metadata {
         all.insert("dynamicMetadata".into(), Value::Object(from_struct(metadata)));
+    }
+    if let Some(name) = QUOTA_MODES.get(response.quota_mode as usize).filter(|_| response.quota_mode != 0) {
+        all.insert("quotaMode".into(), json!(name));
     }
 
     Value::Object(all)

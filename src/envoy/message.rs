@@ -11,6 +11,21 @@ pub(super) struct Request {
     pub(super) descriptors: Vec<Descriptor>,
     #[prost(uint32, tag = "3")]
     pub(super) hits_addend: u32,
+    #[prost(enumeration = "QuotaMode", tag = "4")]
+    pub(super) quota_mode: i32,
+}
+
+/// Whether a call checks its limits, charges them, or both. It is unrelated to a rule's `quota_mode`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
+#[repr(i32)]
+pub(super) enum QuotaMode {
+    /// The same as `CheckAndConsume`.
+    Default = 0,
+    CheckAndConsume = 1,
+    /// Reports whether the hits would fit, and charges nothing.
+    Check = 2,
+    /// Charges the hits, whether or not they fit.
+    Consume = 3,
 }
 
 /// A list of key-value entries that selects a rule and identifies the counter to charge.
@@ -43,6 +58,9 @@ pub(super) struct Override {
     pub(super) requests_per_unit: u32,
     #[prost(int32, tag = "2")]
     pub(super) unit: i32,
+    /// The number of units in a window. `None` means 1.
+    #[prost(message, optional, tag = "3")]
+    pub(super) unit_multiplier: Option<u32>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -55,6 +73,9 @@ pub(super) struct RateLimitResponse {
     pub(super) response_headers_to_add: Vec<Header>,
     #[prost(message, optional, tag = "6")]
     pub(super) dynamic_metadata: Option<Struct>,
+    /// The request's mode. Envoy takes a response with any other value for an error.
+    #[prost(enumeration = "QuotaMode", tag = "8")]
+    pub(super) quota_mode: i32,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]

@@ -4,6 +4,7 @@
 
 mod backoff;
 mod charge;
+mod groups;
 mod json;
 mod loader;
 mod message;

@@ -2,21 +2,25 @@
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashSet};
-use std::sync::{Arc, RwLock};
+use std::sync::{Arc, Mutex, RwLock};
 
 use futures_util::future::join_all;
 use prost_types::{Duration, Struct};
 use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
-use super::charge::Reservation;
+use super::charge::{Reservation, would_fit};
+use super::groups::{QuotaGroups, backends};
 use super::json;
 use super::loader::{Loader, Provider};
-use super::message::{Code, CurrentLimit, Descriptor, Entry, Header, RateLimitResponse, Request, Status};
+use super::message::{
+    Code, CurrentLimit, Descriptor, Entry, Header, Override, QuotaMode, RateLimitResponse, Request, Status,
+};
 use super::metrics::{Charged, Metrics};
-use crate::config::model::envoy::{Health, ResponseOptions};
+use crate::config::model::envoy::{Charge, Health, ResponseOptions};
 use crate::config::model::rules::merge::Document;
 use crate::config::model::rules::{Found, Limit, Period, Rate, Rules};
+use crate::log_throttle::LogThrottle;
 use crate::poison::IgnorePoison;
 use crate::telemetry::{CallerUsage, DryRun, ReloadState, Telemetry};
 use crate::{Caller, Callers, CallersError, Limiter, Quota};
@@ -35,6 +39,7 @@ pub(crate) struct Service {
     answers: ResponseOptions,
     max_callers: usize,
     pub(crate) metrics: Metrics,
+    unsupported_log: Mutex<LogThrottle>,
     /// `None` until the first rule set arrives, which may be empty.
     active: RwLock<Option<Arc<ActiveRules>>>,
 }
@@ -59,6 +64,28 @@ pub(super) enum ServiceError {
     NoDescriptors,
     #[error("unsupported limit override in a descriptor: its unit {0}")]
     Unit(String),
+    #[error(
+        "unsupported limit override in a descriptor: unit_multiplier {0} gives a window that is not one second, \
+         minute, hour, day, week, month or year. Use one of those"
+    )]
+    Multiplier(u32),
+    #[error("unsupported quota_mode {0}. Use CHECK_AND_CONSUME, CHECK or CONSUME")]
+    QuotaMode(i32),
+    #[error("is_negative_hits is unsupported with the quota_mode CHECK. Send a refund with CONSUME")]
+    RefundInCheck,
+}
+
+impl ServiceError {
+    /// Returns the request's field whose value is unsupported, if that is the cause.
+    const fn unsupported_field(&self) -> Option<&'static str> {
+        match self {
+            Self::NoRules | Self::NoDomain | Self::NoDescriptors => None,
+            Self::Unit(_) => Some("unit"),
+            Self::Multiplier(_) => Some("unit_multiplier"),
+            Self::QuotaMode(_) => Some("quota_mode"),
+            Self::RefundInCheck => Some("is_negative_hits"),
+        }
+    }
 }
 
 /// A descriptor's matched limit, and the values that identify its account.
@@ -72,6 +99,15 @@ struct Counted<'a> {
     limit: Cow<'a, Limit>,
     rate: Rate,
     caller: Caller,
+}
+
+/// The decision on a call.
+struct Verdict<'a> {
+    /// Whether each descriptor is within its limit.
+    fit: Vec<bool>,
+    groups: QuotaGroups<'a>,
+    /// Whether the rules reject the request. The service's shadow mode admits it anyway.
+    is_over: bool,
 }
 
 impl Service {
@@ -97,6 +133,7 @@ impl Service {
             answers,
             max_callers: crate::DEFAULT_CALLERS,
             metrics: Metrics::default(),
+            unsupported_log: Mutex::default(),
             active: RwLock::default(),
         })
     }
@@ -163,12 +200,29 @@ impl Service {
         }
     }
 
-    /// Charges a request and returns whether Envoy should admit it.
+    /// Checks or charges a request, and returns whether Envoy should admit it.
     ///
     /// # Errors
     /// If the request is invalid or no rules are loaded. Nothing is charged then.
     pub(super) async fn should_rate_limit(&self, request: &Request) -> Result<RateLimitResponse, ServiceError> {
-        self.decide(request).await.inspect_err(|_| self.metrics.count_error())
+        self.decide(request).await.inspect_err(|error| self.report(error))
+    }
+
+    /// Counts an error, and logs an unsupported value, because by default Envoy admits such requests silently.
+    fn report(&self, error: &ServiceError) {
+        self.metrics.count_error();
+
+        let Some(field) = error.unsupported_field() else { return };
+        let due = self.unsupported_log.lock().ignore_poison().record(field, Instant::now());
+        if let Some(calls) = due {
+            tracing::warn!(
+                field,
+                calls,
+                %error,
+                "a rate limit call got an error and was not charged. Envoy admits its request unless failure_mode_deny \
+                 is set"
+            );
+        }
     }
 
     /// Matches, charges and reports a call. Its vectors, except `shown`, have one element for each descriptor.
@@ -180,6 +234,12 @@ impl Service {
         }
         if request.descriptors.is_empty() {
             return Err(ServiceError::NoDescriptors);
+        }
+
+        let mode = QuotaMode::try_from(request.quota_mode).map_err(|_| ServiceError::QuotaMode(request.quota_mode))?;
+        let is_check = mode == QuotaMode::Check;
+        if is_check && request.descriptors.iter().any(|descriptor| descriptor.is_negative_hits) {
+            return Err(ServiceError::RefundInCheck);
         }
 
         if !known.accounts.contains_key(&request.domain) {
@@ -203,20 +263,27 @@ impl Service {
             counted.push(found.and_then(|found| known.counted(&request.domain, found)));
         }
 
-        let (fit, is_admitted) = self.charge(&known.rules, request, &counted, &is_unlimited).await;
+        let verdict = if is_check {
+            self.check(request, &counted).await
+        } else {
+            self.charge(&known.rules, request, &counted).await
+        };
 
-        // The response reports what the fleet has left, so refresh those figures. All other descriptors report 0.
-        let shown = counted.iter().zip(&fit).filter(|(_, fits)| **fits).filter_map(|(counted, _)| counted.as_ref());
+        // The response reports what the fleet has left, so refresh those figures. Hits that were charged without fitting
+        // leave nothing.
+        let shows_remaining = |fits: bool| fits || is_check;
+        let shown = counted.iter().zip(&verdict.fit).filter(|(_, fits)| shows_remaining(**fits));
+        let shown = shown.filter_map(|(counted, _)| counted.as_ref());
         let shown: Vec<&Caller> =
             shown.filter(|counted| counted.rate.hits > 0).map(|counted| &counted.caller).collect();
         Caller::refresh_all(&shown, USAGE_REFRESH_DEADLINE.saturating_sub(began.elapsed())).await;
 
-        let statuses = counted.iter().zip(fit).zip(&request.descriptors);
+        let statuses = counted.iter().zip(verdict.fit.iter().copied()).zip(&request.descriptors);
         let statuses = statuses.map(|((counted, fits), descriptor)| match counted {
             Some(counted) => {
-                let status = counted.status(fits);
+                let status = counted.status(fits, shows_remaining(fits));
                 // `charge` has already counted the hits that did not fit.
-                if fits && !descriptor.is_negative_hits {
+                if fits && !is_check && !descriptor.is_negative_hits {
                     let charged = counted.charged(hits(request, descriptor), true, status.limit_remaining.into());
                     self.metrics.count_hits(&known.rules, &request.domain, descriptor, charged);
                 }
@@ -226,17 +293,20 @@ impl Service {
         });
         let statuses = statuses.collect();
 
-        Ok(self.build_response(request, &counted, &is_unlimited, statuses, is_admitted))
+        Ok(self.build_response(request, &counted, &is_unlimited, statuses, &verdict))
     }
 
-    /// Charges a call. Returns whether each descriptor is within its limit, and whether the request is admitted.
-    async fn charge(
-        &self,
-        rules: &Rules,
-        request: &Request,
-        counted: &[Option<Counted<'_>>],
-        is_unlimited: &[bool],
-    ) -> (Vec<bool>, bool) {
+    /// Decides a call without charging it, or counting its hits in any metric.
+    async fn check<'a>(&self, request: &'a Request, counted: &[Option<Counted<'_>>]) -> Verdict<'a> {
+        let fit = request.descriptors.iter().zip(counted).map(|(descriptor, counted)| async move {
+            let Some(Counted { rate, caller, .. }) = counted else { return true };
+            would_fit(caller, rate.hits, hits(request, descriptor)).await
+        });
+        self.verdict(request, counted, join_all(fit).await)
+    }
+
+    /// Decides and charges a call.
+    async fn charge<'a>(&self, rules: &Rules, request: &'a Request, counted: &[Option<Counted<'_>>]) -> Verdict<'a> {
         let reservations = request.descriptors.iter().zip(counted).map(|(descriptor, counted)| {
             let Counted { rate, caller, .. } = counted.as_ref()?;
             let begin = if descriptor.is_negative_hits { Reservation::refund } else { Reservation::new };
@@ -263,41 +333,54 @@ impl Service {
             }
         }
 
-        let is_admitted = self.admits(counted, is_unlimited, &fit);
-        if self.answers.shadow_mode && !is_admitted {
+        let verdict = self.verdict(request, counted, fit);
+        if self.answers.shadow_mode && verdict.is_over {
             self.metrics.count_shadowed();
         }
-        let is_admitted = is_admitted || self.answers.shadow_mode;
 
         // Dropping a reservation charges it, so only a rejection needs an explicit step.
-        if !is_admitted {
-            let charge = self.answers.charges.get(&request.domain).copied().unwrap_or(self.answers.default_charge);
+        if !self.admits(&verdict) {
+            let charge = self.charge_of_rejected(request);
             for reservation in reservations.into_iter().flatten() {
                 reservation.reject(charge);
             }
         }
 
-        (fit, is_admitted)
+        verdict
     }
 
-    /// Returns whether a request is admitted: every ordinary rule must pass, and at least one quota-mode rule if any
-    /// apply.
-    fn admits(&self, counted: &[Option<Counted<'_>>], is_unlimited: &[bool], fit: &[bool]) -> bool {
-        let mut any_quota_passes = None;
-        for (index, counted) in counted.iter().enumerate().filter(|(index, _)| !is_unlimited[*index]) {
-            let passes = fit[index] || counted.as_ref().is_some_and(|counted| counted.limit.shadow_mode);
-            if self.is_quota(counted.as_ref()) {
-                *any_quota_passes.get_or_insert(false) |= passes;
-            } else if !passes {
-                return false;
+    /// Returns which descriptors of a rejected call are charged.
+    fn charge_of_rejected(&self, request: &Request) -> Charge {
+        // Such a call reports usage that has already happened.
+        if request.quota_mode() == QuotaMode::Consume {
+            return Charge::Always;
+        }
+        self.answers.charges.get(&request.domain).copied().unwrap_or(self.answers.default_charge)
+    }
+
+    /// Decides a call. Every ordinary rule must pass, and at least one group of the rules in quota mode.
+    fn verdict<'a>(&self, request: &'a Request, counted: &[Option<Counted<'_>>], fit: Vec<bool>) -> Verdict<'a> {
+        let mut groups = QuotaGroups::default();
+        let mut is_ordinary_over = false;
+        for ((descriptor, counted), fits) in request.descriptors.iter().zip(counted).zip(&fit) {
+            let Some(counted) = counted else { continue };
+            let is_over = !fits && !counted.limit.shadow_mode;
+            if self.is_quota(Some(counted)) {
+                groups.add(descriptor, is_over);
+            } else {
+                is_ordinary_over |= is_over;
             }
         }
 
-        any_quota_passes.unwrap_or(true)
+        Verdict { is_over: is_ordinary_over || groups.reject(), fit, groups }
+    }
+
+    fn admits(&self, verdict: &Verdict<'_>) -> bool {
+        !verdict.is_over || self.answers.shadow_mode
     }
 
     fn is_quota(&self, counted: Option<&Counted<'_>>) -> bool {
-        self.answers.quota_mode || counted.is_some_and(|counted| counted.limit.quota_mode)
+        counted.is_some_and(|counted| self.answers.quota_mode || counted.limit.quota_mode)
     }
 
     /// Records a descriptor's hits and rejections for the list of busiest callers. Only its keys are recorded, because
@@ -327,20 +410,32 @@ impl Service {
         counted: &[Option<Counted<'_>>],
         is_unlimited: &[bool],
         statuses: Vec<Status>,
-        is_admitted: bool,
+        verdict: &Verdict<'_>,
     ) -> RateLimitResponse {
-        // The headers describe the last ordinary rule that rejects the request, or else the limit with the least left.
-        let mut ordinary = statuses.iter().enumerate().filter(|(index, _)| !self.is_quota(counted[*index].as_ref()));
-        let refusing = ordinary.rfind(|(_, status)| is_over(status));
-        let shown = refusing.map(|(_, status)| status).or_else(|| {
+        // The headers prefer an ordinary rule that rejects the request, then any limit that is exceeded. Among those they
+        // describe the one with the least left.
+        let ordinary = statuses.iter().zip(counted).filter(|(_, counted)| !self.is_quota(counted.as_ref()));
+        let refusing = ordinary.map(|(status, _)| status).filter(|status| is_over(status));
+        let shown = refusing.rev().min_by_key(|status| status.limit_remaining).or_else(|| {
             let with_limit = statuses.iter().filter(|status| status.current_limit.is_some());
-            with_limit.min_by_key(|status| status.limit_remaining)
+            with_limit.min_by_key(|status| (!is_over(status), status.limit_remaining))
         });
         let headers = self.answers.headers.as_ref().zip(shown).map(|(names, status)| headers(names, status));
 
-        let passed = statuses.iter().enumerate().filter(|(index, status)| !is_unlimited[*index] && !is_over(status));
-        let passed = passed.filter_map(|(index, _)| counted[index].as_ref());
-        let metadata = self.answers.metadata.then(|| metadata(request, passed.map(|counted| &counted.limit.metadata)));
+        let metadata = self.answers.metadata.then(|| {
+            let is_exhausted = |index: usize| {
+                self.is_quota(counted[index].as_ref()) && verdict.groups.is_exhausted(&request.descriptors[index])
+            };
+            let has_passed =
+                |index: &usize| !is_unlimited[*index] && !is_over(&statuses[*index]) && !is_exhausted(*index);
+            let passed: Vec<usize> = (0..statuses.len()).filter(has_passed).collect();
+
+            // An empty list tells Envoy that every backend is exhausted, and a missing one that no quota applies.
+            let descriptors = passed.iter().map(|index| &request.descriptors[*index]);
+            let backends = (!verdict.groups.is_empty()).then(|| backends(descriptors));
+            let rules = passed.iter().filter_map(|index| counted[*index].as_ref());
+            metadata(request, rules.map(|counted| &counted.limit.metadata), backends)
+        });
 
         let statuses = statuses.into_iter().zip(is_unlimited).map(|(status, is_unlimited)| {
             if *is_unlimited {
@@ -351,10 +446,11 @@ impl Service {
         });
 
         RateLimitResponse {
-            overall_code: if is_admitted { Code::Ok } else { Code::OverLimit }.into(),
+            overall_code: if self.admits(verdict) { Code::Ok } else { Code::OverLimit }.into(),
             statuses: statuses.collect(),
             response_headers_to_add: headers.unwrap_or_default(),
             dynamic_metadata: metadata,
+            quota_mode: request.quota_mode,
         }
     }
 }
@@ -364,12 +460,12 @@ impl Counted<'_> {
         Charged { hits, fits, limit: self.rate.hits, remaining, shadow_mode: self.limit.shadow_mode }
     }
 
-    /// Returns the status of a descriptor that has been charged.
-    fn status(&self, fits: bool) -> Status {
+    /// Returns the status of a descriptor that has been checked or charged.
+    fn status(&self, fits: bool, shows_remaining: bool) -> Status {
         let Self { limit, rate, caller } = self;
         let standing = caller.standings().into_iter().next();
         let left = match &standing {
-            Some(standing) if fits && rate.hits > 0 => standing.remaining(),
+            Some(standing) if shows_remaining && rate.hits > 0 => standing.remaining(),
             _ => 0,
         };
         let resets_in = standing.map(|standing| standing.resets_in.as_millis().div_ceil(1_000).max(1) as i64);
@@ -398,16 +494,21 @@ impl ActiveRules {
         let mut values: Vec<String> =
             descriptor.entries.iter().flat_map(|entry| [entry.key.clone(), format!("={}", entry.value)]).collect();
 
-        // A limit that the descriptor carries itself overrides the rules.
-        if let Some(other) = &descriptor.limit {
-            let per = Period::numbered(other.unit).map_err(ServiceError::Unit)?;
-            let rate = Some(Rate { hits: other.requests_per_unit, per });
-            return Ok(Some(MatchedLimit { limit: Cow::Owned(Limit { rate, ..Limit::default() }), values }));
-        }
-
         let entries: Vec<(&str, &str)> =
             descriptor.entries.iter().map(|entry| (entry.key.as_str(), entry.value.as_str())).collect();
-        let Some(Found { limit, shared }) = self.rules.find(domain, &entries) else { return Ok(None) };
+        let found = self.rules.find(domain, &entries);
+
+        // A limit that the descriptor carries itself replaces all of its rule but `quota_mode`.
+        if let Some(own) = &descriptor.limit {
+            let rate = Some(Rate { hits: own.requests_per_unit, per: period_of(own)? });
+            let quota_mode = found.is_some_and(|found| found.limit.quota_mode);
+            return Ok(Some(MatchedLimit {
+                limit: Cow::Owned(Limit { rate, quota_mode, ..Limit::default() }),
+                values,
+            }));
+        }
+
+        let Some(Found { limit, shared }) = found else { return Ok(None) };
         // All values that match such a wildcard share one account.
         for (index, wildcard) in shared {
             values[2 * index + 1] = format!("~{wildcard}");
@@ -436,6 +537,15 @@ fn accounts(limiter: &Limiter, domain: &str) -> Result<Accounts, CallersError> {
     Ok([second?, minute?, hour?, day?, month?, year?, week?].map(Callers::with_fleet_figures))
 }
 
+/// Returns the window of a descriptor's own limit. Pods share only the windows that they all register at their start.
+fn period_of(limit: &Override) -> Result<Period, ServiceError> {
+    let unit = Period::numbered(limit.unit).map_err(ServiceError::Unit)?;
+    let multiplier = limit.unit_multiplier.unwrap_or(1);
+
+    let length = unit.length().saturating_mul(multiplier);
+    Period::ALL.into_iter().find(|period| period.length() == length).ok_or(ServiceError::Multiplier(multiplier))
+}
+
 fn is_over(status: &Status) -> bool {
     status.code == i32::from(Code::OverLimit)
 }
@@ -454,8 +564,13 @@ fn headers(names: &[String; 3], status: &Status) -> Vec<Header> {
     names.iter().cloned().zip(values).map(|(key, value)| Header { key, value }).collect()
 }
 
-/// Builds the response's dynamic metadata: the request, plus the merged metadata of the rules that admitted it.
-fn metadata<'a>(request: &Request, passed: impl Iterator<Item = &'a Map<String, Value>>) -> Struct {
+/// Builds the response's dynamic metadata: the request, the merged metadata of the rules that admitted it, and the
+/// backends that have quota left.
+fn metadata<'a>(
+    request: &Request,
+    passed: impl Iterator<Item = &'a Map<String, Value>>,
+    backends: Option<Value>,
+) -> Struct {
     let descriptors = request.descriptors.iter().map(|descriptor| {
         let entries = descriptor.entries.iter().map(|entry| format!("{}={}", entry.key, entry.value));
         let mut shown = Map::from_iter([("entries".to_owned(), entries.collect())]);
@@ -479,6 +594,9 @@ fn metadata<'a>(request: &Request, passed: impl Iterator<Item = &'a Map<String, 
     }
     if !merged.is_empty() {
         all.insert("metadata".into(), Value::Object(merged));
+    }
+    if let Some(backends) = backends {
+        all.insert("passedBackends".into(), backends);
     }
 
     json::to_struct(all)

@@ -1,4 +1,4 @@
-//! Tests that the service responds like the reference implementation (envoyproxy/ratelimit at f2fb157).
+//! Tests that the service responds like the reference implementation (envoyproxy/ratelimit at f69b44c).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -37,6 +37,15 @@ descriptors:
   - { key: shadow, shadow_mode: true, rate_limit: { unit: minute, requests_per_unit: 1 } }
   - { key: quota, quota_mode: true, metadata: { model: { of: x } }, rate_limit: { unit: minute, requests_per_unit: 1 } }
   - { key: none, rate_limit: { unit: minute, requests_per_unit: 0 } }
+  - key: backend_name
+    descriptors:
+      - key: model_name_override
+        quota_mode: true
+        metadata: { from: model }
+        rate_limit: { unit: minute, requests_per_unit: 5 }
+        descriptors:
+          - { key: tenant, quota_mode: true, rate_limit: { unit: minute, requests_per_unit: 2 } }
+          - { key: trial, quota_mode: true, shadow_mode: true, rate_limit: { unit: minute, requests_per_unit: 1 } }
   - { key: WEEK, rate_limit: { unit: week, requests_per_unit: 5 } }
   - { key: MONTH, rate_limit: { unit: month, requests_per_unit: 5 } }
   - { key: YEAR, rate_limit: { unit: Year, requests_per_unit: 5 } }
@@ -93,6 +102,19 @@ impl Pod {
             all.push((status == 200, response["statuses"][0]["limitRemaining"].as_u64().unwrap_or(0)));
         }
         all
+    }
+
+    /// Sends one request several times, and returns how often it was admitted.
+    async fn admitted(&self, times: usize, descriptors: &[Value]) -> usize {
+        let mut admitted = 0;
+        for _ in 0..times {
+            admitted += usize::from(self.in_mode("DEFAULT", descriptors).await.0 == 200);
+        }
+        admitted
+    }
+
+    async fn in_mode(&self, mode: &str, descriptors: &[Value]) -> (u16, Value) {
+        self.ask(json!({ "domain": "d", "quotaMode": mode, "descriptors": descriptors })).await
     }
 
     async fn call<A: Message + Default>(&self, method: &str, message: &impl Message) -> Result<A, String> {
@@ -248,7 +270,7 @@ async fn rule_matching_follows_reference_service() {
     assert_eq!(results, [(true, 1), (false, 0)]);
     let (status, why) = pod.ask(json!({ "domain": "d", "descriptors": [of("tenant", "o", own("UNKNOWN", 4))] })).await;
     assert!(status == 400 && why.as_str().unwrap().contains("is not a known unit"), "{why}");
-    assert_eq!(pod.each(&[of("none", "x", hits(0)), of("none", "x", one)]).await, [(true, 0), (false, 0)]);
+    assert_eq!(pod.each(&[of("none", "x", hits(0)), of("none", "x", one)]).await, [(false, 0), (false, 0)]);
 }
 
 #[tokio::test]
@@ -270,7 +292,7 @@ async fn weeks_months_and_years_are_fixed_windows_from_the_epoch() {
         }
         let entries = vec![Entry { key: unit.into(), value: "u".into() }];
         let descriptors = vec![Descriptor { entries, ..Descriptor::default() }];
-        let request = super::message::Request { domain: "d".into(), descriptors, hits_addend: 1 };
+        let request = super::message::Request { domain: "d".into(), descriptors, hits_addend: 1, quota_mode: 0 };
         let status = pod.service.should_rate_limit(&request).await.unwrap().statuses.remove(0);
         assert_eq!(status.current_limit.unwrap().unit, number, "the protocol's number of {unit}");
 
@@ -350,7 +372,8 @@ async fn grpc_requests_are_served() {
     let path = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
     let entry = Entry { key: "tenant".into(), value: "t".into() };
     let descriptor = Descriptor { entries: vec![entry], hits_addend: Some(0), ..Descriptor::default() };
-    let mut request = super::message::Request { domain: "d".into(), descriptors: vec![descriptor], hits_addend: 9 };
+    let mut request =
+        super::message::Request { domain: "d".into(), descriptors: vec![descriptor], hits_addend: 9, quota_mode: 0 };
     let mut left = Vec::new();
     for hits_addend in [Some(0), None, Some(2)] {
         request.descriptors[0].hits_addend = hits_addend;
@@ -364,4 +387,138 @@ async fn grpc_requests_are_served() {
     let health: HealthResponse = pod.call("/grpc.health.v1.Health/Check", &request).await.unwrap();
     assert_eq!(health.status, 1);
     assert!(pod.call::<RateLimitResponse>("/other", &request).await.unwrap_err().contains("unknown%20method"));
+}
+
+/// Builds a descriptor for a model at a backend, optionally followed by an entry with this key.
+fn at_model(backend: &str, model: &str, key: Option<&str>) -> Value {
+    let entries = [("backend_name", backend), ("model_name_override", model)].into_iter().chain(key.zip(Some("t")));
+    json!({ "entries": entries.map(|(key, value)| json!({ "key": key, "value": value })).collect::<Value>() })
+}
+
+#[tokio::test]
+async fn quota_rules_reject_when_every_model_has_an_exceeded_rule() {
+    let [tenant, model, trial] = [Some("tenant"), None, Some("trial")].map(|key| at_model("b", "m", key));
+    let mut overridden = tenant.clone();
+    overridden["limit"] = json!({ "requestsPerUnit": 3, "unit": "MINUTE" });
+
+    for (descriptors, expected) in [
+        (vec![tenant.clone(), model.clone()], 2),
+        (vec![tenant.clone(), model.clone(), at_model("b", "other", None)], 5),
+        (vec![tenant.clone(), model.clone(), at_model("other", "m", None)], 5),
+        (vec![tenant.clone(), of("tenant", "free", json!({})), of("unmatched", "x", json!({}))], 2),
+        (vec![trial, model.clone()], 5),
+        (vec![overridden.clone(), model.clone()], 3),
+        (vec![overridden, at_model("b", "other", None)], 5),
+    ] {
+        for quota_mode in [false, true] {
+            let pod = Pod::new(ResponseOptions { quota_mode, ..ResponseOptions::default() });
+            assert_eq!(pod.admitted(8, &descriptors).await, expected, "{descriptors:?}, QUOTA_MODE={quota_mode}");
+        }
+    }
+
+    let pod = Pod::new(ResponseOptions::default());
+    assert_eq!(pod.admitted(8, &[model, of("all", "x", json!({}))]).await, 1, "an ordinary rule rejects alone");
+}
+
+#[tokio::test]
+async fn metadata_lists_only_the_models_that_have_quota() {
+    let pod = Pod::new(ResponseOptions { metadata: true, ..ResponseOptions::default() });
+    let descriptors = [at_model("a", "m", Some("tenant")), at_model("a", "m", None), at_model("b", "m", None)];
+    let [a, b] = ["a", "b"].map(|backend| json!({ "backend_name": backend, "model_name_override": "m" }));
+
+    for expected in [json!([a, b]), json!([a, b]), json!([b]), json!([b]), json!([b]), json!([])] {
+        let (_, response) = pod.in_mode("DEFAULT", &descriptors).await;
+        assert_eq!(response["dynamicMetadata"]["passedBackends"], expected);
+    }
+
+    let (_, response) = pod.in_mode("DEFAULT", &[of("tenant", "t", hits(1))]).await;
+    assert_eq!(response["dynamicMetadata"].get("passedBackends"), None, "no rule is in quota mode");
+}
+
+#[tokio::test]
+async fn a_check_reports_whether_hits_fit_and_charges_nothing() {
+    let headers = Some(["Limit", "Remaining", "Reset"].map(str::to_owned));
+    let pod = Pod::new(ResponseOptions { headers, ..ResponseOptions::default() });
+    pod.each(&[of("tenant", "t", hits(4))]).await;
+
+    for (amount, expected) in [(6, 200), (7, 429), (6, 200), (0, 200), (u64::MAX, 429)] {
+        let (status, response) = pod.in_mode("CHECK", &[of("tenant", "t", hits(amount))]).await;
+        assert_eq!((status, &response["statuses"][0]["limitRemaining"]), (expected, &json!(6)), "{amount}");
+        assert_eq!(response["quotaMode"], "CHECK");
+    }
+
+    let (_, response) = pod.in_mode("CHECK", &[of("tenant", "t", hits(7)), of("all", "x", hits(1))]).await;
+    assert_eq!(response["responseHeadersToAdd"][1]["value"], "6", "the headers describe the rule that rejects");
+    assert_eq!(pod.in_mode("CHECK", &[of("none", "x", hits(0))]).await.0, 429);
+    assert_eq!(pod.in_mode("CHECK", &[of("tenant", "t", json!({ "isNegativeHits": true }))]).await.0, 400);
+    assert_eq!(pod.each(&[of("tenant", "t", hits(6))]).await, [(true, 0)]);
+}
+
+#[tokio::test]
+async fn a_check_passes_in_shadow_mode_and_is_not_counted() {
+    for (shadow_mode, key) in [(false, "shadow"), (true, "all")] {
+        let pod = Pod::new(ResponseOptions { shadow_mode, ..ResponseOptions::default() });
+        assert_eq!(pod.in_mode("CHECK", &[of(key, "x", hits(2))]).await.0, 200);
+        assert!(pod.telemetry.dry_run().list(&Limiter::builder().build().unwrap().status()).is_empty());
+    }
+}
+
+#[tokio::test]
+async fn consumed_hits_are_charged_whatever_the_charging_mode_is() {
+    for default_charge in [Charge::Always, Charge::Exceeded, Charge::Reserve] {
+        let pod = Pod::new(ResponseOptions { default_charge, ..ResponseOptions::default() });
+        let (status, response) = pod.in_mode("CONSUME", &[of("tenant", "t", hits(4)), of("team", "b1", hits(4))]).await;
+        assert_eq!((status, &response["quotaMode"]), (429, &json!("CONSUME")));
+
+        let checks = [of("tenant", "t", hits(0)), of("team", "b1", hits(0))];
+        assert_eq!(pod.each(&checks).await, [(true, 6), (false, 0)], "{default_charge:?}");
+
+        pod.in_mode("CONSUME", &[of("team", "b1", json!({ "hitsAddend": 2, "isNegativeHits": true }))]).await;
+        assert_eq!(pod.each(&checks[1..]).await, [(true, 1)], "{default_charge:?}");
+    }
+}
+
+#[tokio::test]
+async fn known_modes_are_repeated_and_others_are_errors() {
+    let pod = Pod::new(ResponseOptions::default());
+    let path = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
+    let entries = vec![Entry { key: "tenant".into(), value: "t".into() }];
+    let descriptors = vec![Descriptor { entries, ..Descriptor::default() }];
+    let mut request = super::message::Request { domain: "d".into(), descriptors, ..Default::default() };
+
+    for (mode, left) in [(4, None), (-1, None), (0, Some(9)), (1, Some(8)), (2, Some(8)), (3, Some(7))] {
+        request.quota_mode = mode;
+        let response = pod.call::<RateLimitResponse>(path, &request).await.ok();
+        let shown = response.map(|response| (response.quota_mode, response.statuses[0].limit_remaining));
+        assert_eq!(shown, left.map(|left| (mode, left)));
+    }
+    assert_eq!(pod.in_mode("LATER", &[of("tenant", "t", hits(1))]).await.0, 400);
+}
+
+#[tokio::test]
+async fn a_multiplier_is_applied_or_is_an_error() {
+    let own = |unit: &str, multiplier: u32| {
+        of("other", "t", json!({ "limit": { "requestsPerUnit": 2, "unit": unit, "unitMultiplier": multiplier } }))
+    };
+    for (unit, multiplier) in [("SECOND", 3_600), ("MINUTE", 60), ("HOUR", 1)] {
+        let pod = Pod::new(ResponseOptions::default());
+        for (ms, expected) in [(0, 2), (60_000, 0), (3_600_000, 2)] {
+            pod.clock.0.store(ms, Ordering::Relaxed);
+            assert_eq!(pod.admitted(3, &[own(unit, multiplier)]).await, expected, "{multiplier} {unit} after {ms} ms");
+        }
+    }
+
+    let pod = Pod::new(ResponseOptions::default());
+    for multiplier in [0, 10, u32::MAX] {
+        let (status, why) = pod.in_mode("DEFAULT", &[own("YEAR", multiplier)]).await;
+        assert!(status == 400 && why.as_str().unwrap().contains("unit_multiplier"), "{why}");
+    }
+}
+
+#[tokio::test]
+async fn a_call_with_unknown_fields_is_counted() {
+    let pod = Pod::new(ResponseOptions::default());
+    let descriptors = [of("tenant", "t", json!({ "later": 1 }))];
+    let (status, response) = pod.ask(json!({ "domain": "d", "later": {}, "descriptors": descriptors })).await;
+    assert_eq!((status, &response["statuses"][0]["limitRemaining"]), (200, &json!(9)));
 }

@@ -266,7 +266,7 @@ mod tests {
 
         let entries = vec![Entry { key: "tenant".into(), value: "a".into() }];
         let descriptors = vec![Descriptor { entries, ..Descriptor::default() }];
-        let request = message::Request { domain: "d".into(), descriptors, hits_addend: 1 };
+        let request = message::Request { domain: "d".into(), descriptors, hits_addend: 1, quota_mode: 0 };
         assert_eq!(service.should_rate_limit(&request).await.unwrap().statuses[0].limit_remaining, 6);
     }
 
@@ -306,7 +306,7 @@ mod tests {
             for (domain, limit) in ["a", "b"].into_iter().zip(limits) {
                 let entries = vec![Entry { key: "key".into(), value: "SECRET".into() }];
                 let descriptors = vec![Descriptor { entries, ..Descriptor::default() }];
-                let request = message::Request { domain: domain.into(), descriptors, hits_addend: 1 };
+                let request = message::Request { domain: domain.into(), descriptors, hits_addend: 1, quota_mode: 0 };
                 let status = service.should_rate_limit(&request).await.unwrap().statuses.remove(0);
                 assert_eq!(status.current_limit.map(|limit| limit.requests_per_unit), limit, "{limits:?}");
             }

@@ -160,6 +160,19 @@ pub const VARIABLES: &[Group] = &[
     ),
     unsupported(&["USE_CALENDAR_MONTH_RATE_LIMIT"], "A month has 30 days, counted from the Unix epoch.", |_| false),
     unsupported(
+        &["USE_CALENDAR_YEAR_RATE_LIMIT", "YEAR_RATE_LIMIT_START_MONTH"],
+        "A year has 365 days, counted from the Unix epoch.",
+        |env| switch(env, "USE_CALENDAR_YEAR_RATE_LIMIT") == Some(false),
+    ),
+    unsupported(&["WEEK_RATE_LIMIT_RESET_DAY"], "A week starts on Thursday.", |env| {
+        value(env, "WEEK_RATE_LIMIT_RESET_DAY").is_some_and(|day| day.eq_ignore_ascii_case("thursday"))
+    }),
+    unsupported(&["LIMIT_PER_UNIT_HEADERS_ENABLED"], "No headers are added for each unit.", |_| false),
+    unsupported(&["GRPC_MAX_CONCURRENT_STREAMS"], "It does not limit the calls on a connection.", |_| false),
+    unsupported(&["SANITIZE_DESCRIPTOR_METRIC_DOTS"], "Dots in the metrics' labels are not replaced.", |env| {
+        switch(env, "DISABLE_STATS") == Some(true)
+    }),
+    unsupported(
         &[
             "LIMIT_REQUEST_HEADERS_ENABLED",
             "LIMIT_REQUEST_LIMIT_HEADER",
@@ -191,6 +204,20 @@ pub const VARIABLES: &[Group] = &[
         "REDIS_TLS_CLIENT_KEY",
         "REDIS_TLS_CACERT",
         "REDIS_TLS_SKIP_HOSTNAME_VERIFICATION",
+        "REDIS_AUTH_FILE",
+        "REDIS_AWS_IAM_AUTH",
+        "REDIS_AWS_IAM_CACHE_NAME",
+        "REDIS_AWS_IAM_USER_ID",
+        "REDIS_AWS_IAM_SERVERLESS",
+        "REDIS_AWS_IAM_REGION",
+        "REDIS_GCP_IAM_AUTH",
+        "REDIS_HEALTH_CHECK_PING_INTERVAL",
+        "REDIS_HEALTH_CHECK_FAILURE_THRESHOLD",
+        "REDIS_CLOSE_CONNECTION_ON_READONLY_ERROR",
+        "REDIS_IO_TIMEOUT",
+        "REDIS_MAX_INFLIGHT",
+        "REDIS_TCP_KEEPALIVE",
+        "REDIS_TCP_USER_TIMEOUT",
     ]),
     store_only(&[
         "REDIS_PERSECOND",
@@ -206,6 +233,17 @@ pub const VARIABLES: &[Group] = &[
         "REDIS_PERSECOND_PIPELINE_LIMIT",
         "REDIS_PERSECOND_CLUSTER_PIPELINE_PARALLELISM",
         "REDIS_PERSECOND_TLS",
+        "REDIS_PERSECOND_AUTH_FILE",
+        "REDIS_PERSECOND_AWS_IAM_AUTH",
+        "REDIS_PERSECOND_AWS_IAM_CACHE_NAME",
+        "REDIS_PERSECOND_AWS_IAM_USER_ID",
+        "REDIS_PERSECOND_AWS_IAM_SERVERLESS",
+        "REDIS_PERSECOND_AWS_IAM_REGION",
+        "REDIS_PERSECOND_GCP_IAM_AUTH",
+        "REDIS_PERSECOND_IO_TIMEOUT",
+        "REDIS_PERSECOND_MAX_INFLIGHT",
+        "REDIS_PERSECOND_TCP_KEEPALIVE",
+        "REDIS_PERSECOND_TCP_USER_TIMEOUT",
     ]),
     store_only(&[
         "MEMCACHE_HOST_PORT",

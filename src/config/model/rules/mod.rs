@@ -73,7 +73,7 @@ pub struct Limit {
     pub replaces: Vec<String>,
     /// Whether hits are counted but never rejected.
     pub shadow_mode: bool,
-    /// Whether the rule is in quota mode. Such rules reject a request only if all of them are over their limit.
+    /// Whether the rule is in quota mode. Such rules reject a request only if each of their groups has one over its limit.
     pub quota_mode: bool,
     pub metadata: Map<String, Value>,
 }
