@@ -197,7 +197,7 @@ fn parse_either_format(
     flags: &Flags,
 ) -> Result<Config, ConfigError> {
     if litellm::is_litellm_file(text) {
-        let read = litellm::read(text, name, env);
+        let read = litellm::read(text, name, env, None);
         return native::check(File::default(), Some(read), name, env, flags);
     }
 

@@ -76,8 +76,9 @@ pub use tokenizer::Tokenizer;
 pub mod parts {
     pub use super::date::parse_go_duration;
     #[cfg(feature = "server")]
-    pub(crate) use super::dialect::native::embeddings::with_model_in_batch;
+    pub use super::dialect::name_for_rules;
     #[cfg(feature = "server")]
+    pub(crate) use super::dialect::native::embeddings::with_model_in_batch;
     pub use super::dialect::native::{NativeApi, Operation};
     #[cfg(feature = "server")]
     pub(crate) use super::dialect::tools::{MAX_OTHER_MODELS, forbidden_tool_model, other_models};

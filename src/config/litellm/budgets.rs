@@ -2,6 +2,7 @@
 //!
 //! Invariant: a value that cannot be used is a warning, so that it never keeps a file from starting.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use serde_saphyr::Spanned;
 use super::section::{Map, text_of};
 use super::{Entry, Read, Reader};
 use crate::config::model::deployment::Deployment;
-use crate::config::model::dollars::{Dollars, SharedBudget};
+use crate::config::model::dollars::{Dollars, SharedBudget, read_prices};
 use crate::config::model::problem::Problem;
 use crate::config::yaml::as_yaml;
 use crate::config::yaml::setting::{FieldsById, Setting};
@@ -129,6 +130,17 @@ impl<'a> Reader<'a> {
             names: names.map(str::to_owned).collect(),
             ..Dollars::default()
         }
+    }
+
+    /// Returns whether the prices file lists a model as OpenAI's. A file that cannot be used lists nothing here, and is
+    /// reported when the deployments are priced.
+    pub(super) fn is_priced_at_openai(&self, model: &str) -> bool {
+        let prices = self.prices.get_or_init(|| {
+            let own = || self.scalar(self.file.map("quotum").get("prices_file")?);
+            let path = self.prices_file.clone().or_else(own).filter(|_| !self.is_offline)?;
+            read_prices(Path::new(&path)).ok()
+        });
+        prices.as_ref().and_then(|prices| prices.provider_of(model)) == Some("openai")
     }
 
     /// Adds the budgets of providers and of the whole proxy to the deployments, and reads `quotum.prices_file`.

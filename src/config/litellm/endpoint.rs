@@ -161,6 +161,9 @@ impl<'a> Reader<'a> {
         let is_azure = entry.params.any("azure").is_some_and(|flag| matches!(flag.value, Tree::Flag(true)));
         let custom = if is_azure || deployment.is_some() { Some("azure".to_owned()) } else { custom };
         let selected = provider::provider_of(custom.as_deref(), named, written.as_deref());
+        let selected = selected.or_else(|why| {
+            if self.is_priced_at_openai(named) { Ok(("openai".to_owned(), named.to_owned())) } else { Err(why) }
+        });
         let (provider, model) = selected.map_err(|why| {
             // Keep a variable's value out of the logs, even if it should only be a model name.
             let raw_model = entry.param("model").and_then(|model| text_of(&model.value));

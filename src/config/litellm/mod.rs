@@ -21,6 +21,7 @@ mod section;
 mod terms;
 mod variables;
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -37,6 +38,7 @@ use super::model::problem::Problem;
 use super::yaml::setting::Setting;
 use super::yaml::tree::Tree;
 use super::{Environment, Fallbacks, Secret, TokenSource};
+use crate::layer::parts::Prices;
 
 /// The valid range of `max_tokens`.
 const MAX_TOKENS: RangeInclusive<f64> = 1.0..=i32::MAX as f64;
@@ -136,7 +138,8 @@ fn has_line(text: &str, name: &str) -> bool {
 }
 
 /// Reads the text of a LiteLLM file. Without `env`, each variable is replaced by a valid placeholder.
-pub(in crate::config) fn read(text: &str, name: &str, env: Option<Environment<'_>>) -> Read {
+/// `prices_file` is the one that quotum's own file names.
+pub(in crate::config) fn read(text: &str, name: &str, env: Option<Environment<'_>>, prices_file: Option<&str>) -> Read {
     let is_offline = env.is_none();
     let whole = match include::merge_includes(text, name, is_offline) {
         Ok(whole) => whole,
@@ -163,6 +166,10 @@ pub(in crate::config) fn read(text: &str, name: &str, env: Option<Environment<'_
         tls_files: TlsFiles::default(),
         fallbacks: Arc::default(),
         paused: BTreeSet::new(),
+        prices_file: prices_file
+            .map(str::to_owned)
+            .or_else(|| env?("QUOTUM_PRICES_FILE").filter(|path| !path.is_empty())),
+        prices: OnceCell::new(),
     };
 
     reader.file();
@@ -222,6 +229,10 @@ struct Reader<'a> {
     fallbacks: Arc<Fallbacks>,
     /// The models that have an entry with a limit of 0.
     paused: BTreeSet<String>,
+    /// The prices file that is named outside this file, which takes precedence.
+    prices_file: Option<String>,
+    /// The prices, which are read only if a model's name does not show its provider.
+    prices: OnceCell<Option<Prices>>,
 }
 
 impl<'a> Reader<'a> {
@@ -412,6 +423,7 @@ impl<'a> Reader<'a> {
         let deployment = Deployment {
             dollars: self.dollars(entry, &default.id, base_model.as_deref(), &named),
             upstream_model: Some(resolved.upstream_model).filter(|upstream| *upstream != default.model),
+            base_model,
             api_key: resolved.api_key,
             access: resolved.access.into(),
             timeouts,
@@ -427,7 +439,7 @@ impl<'a> Reader<'a> {
             ..default
         };
 
-        let mut deployment = self.with_terms(entry, deployment, base_model.as_deref());
+        let mut deployment = self.with_terms(entry, deployment);
         self.set_slots(entry, &mut deployment);
         // Daily limits are added after `with_terms`, which rebuilds each quota as a limit per minute.
         let daily = self.daily(entry);

@@ -15,7 +15,7 @@ use crate::pod::terms::{Problem, Terms, class_weights};
 
 impl<'a> Reader<'a> {
     /// Applies an entry's `model_info.quotum` settings to its deployment.
-    pub(super) fn with_terms(&mut self, entry: &Entry<'a>, known: Deployment, base_model: Option<&str>) -> Deployment {
+    pub(super) fn with_terms(&mut self, entry: &Entry<'a>, known: Deployment) -> Deployment {
         let Some(written) = entry.model_info.any("quotum") else { return known };
         let field = entry.field(".model_info.quotum");
         let value = self.resolved(written, &field);
@@ -52,7 +52,11 @@ impl<'a> Reader<'a> {
             quotas.extend(Terms::paired_buckets(&quotas, Duration::ZERO));
         }
 
-        let models = base_model.into_iter().chain(Some(known.upstream_model.as_deref().unwrap_or(&known.model)));
+        let models = known
+            .base_model
+            .as_deref()
+            .into_iter()
+            .chain(Some(known.upstream_model.as_deref().unwrap_or(&known.model)));
         let (counting, is_output_weight_assumed) = terms.counting(models);
         let metering = terms.metering(known.tokenizer);
         Deployment {

@@ -13,7 +13,7 @@ use super::access::Access;
 use super::network::UpstreamTls;
 use super::scalar::Secret;
 use crate::layer::admission::choose::{BURST_WAIT, WAIT};
-use crate::layer::parts::{Counting, Inferred, Profile, WrittenCounting, is_paired_bucket};
+use crate::layer::parts::{Counting, Inferred, Profile, WrittenCounting, is_paired_bucket, name_for_rules};
 use crate::layer::{Reserve, Tokenizer, Unreported};
 use crate::ledger::LimitId;
 use crate::{Mode, Portion, Quota};
@@ -26,6 +26,8 @@ pub struct Deployment {
     pub model: String,
     /// The model name sent to the upstream, if it differs from `model`.
     pub upstream_model: Option<String>,
+    /// The model behind a name that the user has chosen, such as that of an Azure deployment.
+    pub(crate) base_model: Option<String>,
     /// The base URL of the upstream's API, such as `https://example.invalid/v1`.
     pub upstream: axum::http::Uri,
     pub api_key: Option<Secret>,
@@ -94,6 +96,7 @@ impl Deployment {
             id,
             model,
             upstream_model: None,
+            base_model: None,
             upstream,
             api_key: None,
             access: Arc::default(),
@@ -134,6 +137,16 @@ impl Deployment {
     pub(crate) fn charged_model<'a>(&'a self, requested: &'a str) -> Cow<'a, str> {
         let of_pattern = self.access.wildcard.as_ref().and_then(|wildcard| wildcard.canonical(requested));
         of_pattern.map_or_else(|| self.access.alias_of.as_deref().unwrap_or(requested).into(), Cow::from)
+    }
+
+    /// Returns the name that selects the rules for its model, such as the tokens of an image.
+    pub(crate) fn name_for_rules(&self) -> Cow<'_, str> {
+        let model = self.base_model.as_ref().or(self.upstream_model.as_ref()).unwrap_or(&self.model);
+        let is_at_openai = self.provider.serves_openai()
+            || self.upstream.host().and_then(Profile::at_host).is_some_and(Profile::serves_openai)
+            || self.upstream.path().contains("/openai/deployments/")
+            || self.access.provider.as_deref() == Some("azure");
+        name_for_rules(model, is_at_openai)
     }
 
     /// Infers how its tokens are counted from the upstream's host.

@@ -2,8 +2,10 @@
 //!
 //! Invariant: a model without a price is never treated as free.
 
+use std::path::Path;
 use std::sync::Arc;
 
+use super::secret_files::{self, FileError};
 use crate::Budget;
 use crate::layer::parts::{Listing, Part, Price, PriceList, Prices};
 
@@ -120,6 +122,12 @@ impl Dollars {
             _ => String::new(),
         }
     }
+}
+
+/// Reads a prices file.
+pub(in crate::config) fn read_prices(path: &Path) -> Result<Prices, FileError> {
+    let text = secret_files::text(path, secret_files::read(path)?)?;
+    Prices::parse(&text).map_err(|why| FileError::unusable(path, why))
 }
 
 /// Returns whether a model's name marks it as an embedding model, which needs no output price.

@@ -1,7 +1,9 @@
 //! The provider table, and LiteLLM's rules for inferring a provider from a model name.
 //!
-//! Invariant: a model name without a provider prefix goes to a provider's public URL only if it is one of that
-//! provider's models.
+//! Invariant: a model name without a provider prefix goes to a provider's public URL only if it has the form of that
+//! provider's names, or if the prices file lists it there.
+
+use crate::layer::parts::model_ids::is_numbered_by_openai;
 
 /// A supported provider: one line of providers.txt.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -73,59 +75,19 @@ pub(in crate::config) fn without_endpoint(written: &str) -> &str {
     ENDPOINTS.iter().find_map(|endpoint| base.strip_suffix(endpoint)).unwrap_or(base)
 }
 
-/// OpenAI's model families. `MEMBERS` lists the words that may follow a family name, besides dates.
-const FAMILIES: [&str; 20] = [
-    "gpt-3.5",
-    "gpt-4",
-    "gpt-4o",
-    "gpt-4.1",
-    "gpt-4.5",
-    "gpt-5",
-    "gpt-5.",
-    "gpt-6",
-    "gpt-6.",
+/// The starts of OpenAI's model names, apart from its numbered models. Some end with a digit, because other providers
+/// have models such as `text-embedding-005` and `whisper-large-v3`.
+const FAMILIES: [&str; 10] = [
     "gpt-image",
     "gpt-audio",
     "gpt-realtime",
-    "o1",
-    "o3",
-    "o4",
-    "text-embedding",
+    "chatgpt-",
+    "text-embedding-3",
+    "text-embedding-ada",
     "dall-e",
-    "tts",
-    "whisper",
+    "tts-1",
+    "whisper-1",
     "davinci",
-];
-const MEMBERS: [&str; 29] = [
-    "turbo",
-    "16k",
-    "32k",
-    "instruct",
-    "preview",
-    "latest",
-    "mini",
-    "nano",
-    "pro",
-    "chat",
-    "codex",
-    "max",
-    "search",
-    "api",
-    "audio",
-    "realtime",
-    "transcribe",
-    "diarize",
-    "tts",
-    "deep",
-    "research",
-    "ada",
-    "small",
-    "large",
-    "hd",
-    "vision",
-    "sol",
-    "luna",
-    "terra",
 ];
 
 /// The vendor prefixes of Bedrock model names.
@@ -146,15 +108,7 @@ pub(in crate::config) fn of_model(name: &str) -> Option<&'static str> {
         return Some("bedrock");
     }
 
-    let is_member =
-        |part: &str| MEMBERS.contains(&part) || part.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
-    // A family that ends in a dot, such as `gpt-5.`, continues with a minor version instead of a dash.
-    let is_openais = name == "chatgpt-4o-latest"
-        || FAMILIES.into_iter().any(|family| match name.strip_prefix(family) {
-            Some(rest) if family.ends_with('.') => rest.split('-').all(is_member),
-            Some(rest) => rest.is_empty() || rest.strip_prefix('-').is_some_and(|rest| rest.split('-').all(is_member)),
-            None => false,
-        });
+    let is_openais = is_numbered_by_openai(name) || FAMILIES.iter().any(|family| name.starts_with(family));
     is_openais.then_some("openai")
 }
 
@@ -164,7 +118,11 @@ pub(in crate::config) fn of_pattern(pattern: &str) -> Option<&'static str> {
     if "claude-".starts_with(start) || start.starts_with("claude-") {
         return Some("anthropic");
     }
-    FAMILIES.iter().any(|family| family.starts_with(start) || start.starts_with(family)).then_some("openai")
+
+    // The wildcard may stand for the rest of a family's name, or for a model's number.
+    let is_openais = FAMILIES.iter().any(|family| family.starts_with(start) || start.starts_with(family))
+        || is_numbered_by_openai(&format!("{start}1"));
+    is_openais.then_some("openai")
 }
 
 /// Returns whether this is the name of a supported provider.

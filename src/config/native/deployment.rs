@@ -203,7 +203,8 @@ fn deployment(section: &mut Section<'_, '_>, mut written: file::Deployment) -> O
     deployment.upstream = upstream?;
 
     let upstream_model = deployment.upstream_model.as_deref().unwrap_or(&deployment.model);
-    let base_model = deployment.dollars.names.first().map(String::as_str);
+    deployment.base_model = deployment.dollars.names.first().cloned();
+    let base_model = deployment.base_model.as_deref();
     deployment.tokenizer = tokenizer.unwrap_or_else(|| tokenizer_of(base_model, upstream_model, &deployment.upstream));
     deployment.id = id.unwrap_or_else(|| default_id(&deployment.model, upstream_model, &deployment.upstream));
     super::wildcards::apply(&mut deployment);

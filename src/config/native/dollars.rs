@@ -12,10 +12,9 @@ use super::file;
 use crate::Budget;
 use crate::config::model::callers::Callers;
 use crate::config::model::deployment::Deployment;
-use crate::config::model::dollars::{Dollars, Pricing, SharedBudget, is_for_embeddings};
+use crate::config::model::dollars::{Dollars, Pricing, SharedBudget, is_for_embeddings, read_prices};
 use crate::config::model::problem::Problem;
 use crate::config::model::provider;
-use crate::config::model::secret_files::{self, FileError};
 use crate::config::yaml::as_yaml;
 use crate::config::yaml::limits::{budgets, is_budget, number};
 use crate::config::yaml::setting::{Check, Setting, name};
@@ -201,9 +200,7 @@ impl Check<'_> {
 
         let path = Path::new(&setting.text);
         self.files.push((PathBuf::from(path), stamp_of(path)));
-        let text = secret_files::read(path).and_then(|bytes| secret_files::text(path, bytes));
-        let prices = text.and_then(|text| Prices::parse(&text).map_err(|why| FileError::unusable(path, why)));
-        self.usable(setting, prices)
+        self.usable(setting, read_prices(path))
     }
 
     /// Looks up the price of every deployment, and reports the missing ones that a dollar limit needs.

@@ -55,14 +55,15 @@ pub(in crate::config) fn check(
     let mut check = Check::new(name, env);
     let litellm_at = file.litellm_config.as_ref().map_or(Location::UNKNOWN, |path| path.referenced);
     let names_litellm = file.litellm_config.is_some();
-    let mut litellm = file.litellm_config.and_then(|path| check.litellm(path)).or(litellm).unwrap_or_default();
+    let prices_file = check.pick(&None, "", "QUOTUM_PRICES_FILE", file.prices_file, "prices_file");
+    let mut litellm =
+        file.litellm_config.and_then(|path| check.litellm(path, prices_file.as_ref())).or(litellm).unwrap_or_default();
     let named_preset = check.preset(file.preset, litellm.preset.take()).unwrap_or_default();
     let preset = flags.running.map_or(named_preset, |running| running.preset);
     let gossip = check.gossip(file.gossip, preset, flags);
     check.takes_over = flags.running.map_or(gossip.lost_pods, |running| running.lost_pods) != LostPods::Keep;
     let knows_all_models = !names_litellm || !litellm.deployments.is_empty();
 
-    let prices_file = check.pick(&None, "", "QUOTUM_PRICES_FILE", file.prices_file, "prices_file");
     let prices_file = prices_file.or(litellm.money.prices_file.take());
     if prices_file.is_none() {
         litellm.require_prices_file(check.is_offline());
@@ -261,7 +262,7 @@ impl Check<'_> {
     }
 
     /// Reads LiteLLM's file.
-    fn litellm(&mut self, path: Spanned<String>) -> Option<litellm::Read> {
+    fn litellm(&mut self, path: Spanned<String>, prices_file: Option<&Setting>) -> Option<litellm::Read> {
         let setting = self.written(path, "litellm_config");
         if self.skip_if_offline(&setting.field, &setting.text) {
             // The file may contain a master key, so assume that the proxy port requires authentication.
@@ -270,7 +271,7 @@ impl Check<'_> {
 
         let own = (PathBuf::from(&setting.text), super::stamp_of(Path::new(&setting.text)));
         let text = self.read(&setting)?;
-        let mut read = litellm::read(&text, &setting.text, self.env);
+        let mut read = litellm::read(&text, &setting.text, self.env, prices_file.map(|file| file.text.as_str()));
         read.files.insert(0, own);
         Some(read)
     }

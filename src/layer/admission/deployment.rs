@@ -18,7 +18,7 @@ use crate::{Claim, Handle, Mode};
 pub struct Settings<'a> {
     pub metering: Metering,
     pub counting: Counting,
-    /// The upstream's model name, which determines how image tokens are counted.
+    /// The result of `name_for_rules`, which determines how images are counted and whether the model may reason.
     pub model: &'a str,
     pub burst_wait: Duration,
     pub profile: &'static Profile,

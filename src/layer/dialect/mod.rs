@@ -47,6 +47,7 @@ pub use prompt::Prompt;
 pub use split::outline;
 pub use usage::{Report, Tally, Usage};
 
+pub use self::image::name_for_rules;
 pub(super) use self::image::{ImageTokens, Images};
 pub(super) use self::pdf::Pdfs;
 pub(super) use self::usage::CacheUse;

@@ -9,6 +9,7 @@ use crate::Handle;
 use crate::layer::admission::choose::{BURST_WAIT, WAIT};
 use crate::layer::admission::deployment::{self, Settings};
 use crate::layer::admission::selector::{Bill, Candidate, Request};
+use crate::layer::dialect::name_for_rules;
 use crate::layer::estimate::meter::{Metering, Reserve};
 use crate::layer::price::blocked::Blocked;
 use crate::layer::price::quote::Quote;
@@ -112,7 +113,7 @@ impl Deployment {
         let settings = Settings {
             metering: Metering { cached_input: metering.cached_input.or(profile.cached_input), ..metering },
             counting: Counting { output, ..profile.counting },
-            model,
+            model: &name_for_rules(model, profile.serves_openai()),
             burst_wait,
             profile,
             inferred: None,

@@ -120,6 +120,12 @@ impl Prices {
         self.entry(provider, model).map(|(_, listing)| listing)
     }
 
+    /// Returns the provider of the model that has exactly this name.
+    #[cfg(feature = "server")]
+    pub(crate) fn provider_of(&self, model: &str) -> Option<&str> {
+        self.models.get(&model.to_lowercase()).map(|(provider, _)| provider.as_str())
+    }
+
     /// Looks up Bedrock's price for a model in one region.
     #[cfg(feature = "server")]
     pub(crate) fn find_in_region(&self, region: &str, model: &str) -> Option<&Listing> {

@@ -71,3 +71,9 @@ pub(crate) fn without_google_prefix(mut id: &str) -> &str {
     }
     id
 }
+
+/// Returns whether a name has the form of OpenAI's numbered models, such as `gpt-6-astra` and `o3`.
+pub(crate) fn is_numbered_by_openai(name: &str) -> bool {
+    let version = name.strip_prefix("gpt-").or_else(|| name.strip_prefix('o'));
+    version.is_some_and(|version| version.starts_with(|first: char| first.is_ascii_digit()))
+}

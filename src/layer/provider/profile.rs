@@ -108,6 +108,11 @@ impl Profile {
         ALL.iter().find(|profile| profile.hosts.iter().any(|known| host_matches(&host, known)))
     }
 
+    /// Returns whether the provider is OpenAI or Azure, where a model with an unknown name is taken for OpenAI's.
+    pub fn serves_openai(&self) -> bool {
+        self.name == "openai" || self.name.starts_with("azure")
+    }
+
     /// Applies the provider's default window kind to a quota that specifies none. That is a token bucket if the
     /// provider refills continuously and the quota can be one.
     pub fn with_default_kind(&self, quota: Quota) -> Quota {

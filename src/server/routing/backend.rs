@@ -49,7 +49,7 @@ impl Backend {
         let settings = deployment::Settings {
             metering: Metering { reserve, unreported, default_max_tokens, cached_input, tokenizer },
             counting: configured.counting,
-            model: configured.upstream_model.as_deref().unwrap_or(&configured.model),
+            model: &configured.name_for_rules(),
             burst_wait: configured.burst_wait,
             profile: configured.provider,
             inferred: configured.inferred,

@@ -149,3 +149,39 @@ async fn a_request_that_enables_a_longer_context_reserves_for_it() {
         );
     }
 }
+
+/// Returns a streamed request with this many images.
+fn with_images(images: usize) -> Value {
+    let image = json!({"type": "image_url", "image_url": {"url": "https://example.invalid/photo.png"}});
+    json!({"model": "m", "stream": true, "max_tokens": 100, "messages": [{"role": "user", "content": vec![image; images]}]})
+}
+
+#[tokio::test]
+async fn an_images_bound_follows_base_model_and_the_provider() {
+    let limits =
+        "reserve: bound, wait: 0s, burst_wait: 0s, limits: [{ unit: input_tokens, amount: 100000, window: 60s }]";
+    for (fields, expected) in [
+        ("base_model: gpt-6-astra", 2),
+        ("provider: azure", 2),
+        ("provider: azure, base_model: azure/gpt-4o", 4),
+        ("provider: groq", 4),
+    ] {
+        let bench = Bench::of(&format!("deployments:\n{}", deployment("a", "m", &format!("{fields}, {limits}")))).await;
+        let mut open = Vec::new();
+        for _ in 0..4 {
+            open.push(bench.send(chat(with_images(1), &[])).await);
+        }
+        assert_eq!(open.iter().filter(|response| response.status() == 200).count(), expected, "{fields}");
+    }
+}
+
+#[tokio::test]
+async fn images_for_an_unknown_model_are_not_too_large_by_default() {
+    let limits = "limits: [{ unit: tokens, amount: 30000, window: 60s }]";
+    for (provider, images) in [("azure", 1), ("azure", 5), ("openai", 1), ("openai", 5)] {
+        let deployment = deployment("a", "m", &format!("provider: {provider}, {limits}"));
+        let bench = Bench::of(&format!("deployments:\n{deployment}")).await;
+        bench.give_users(limits);
+        assert_eq!(bench.chat(with_images(images), &[AS_ALICE]).await.status, 200, "{images} at {provider}");
+    }
+}

@@ -27,6 +27,7 @@ _APIS = {
     "bedrock": _BEDROCK,
     "bedrock_converse": _BEDROCK,
     "groq": _Api("api.groq.com", ("GROQ_API_BASE",)),
+    "openai": _Api("api.openai.com", ("OPENAI_BASE_URL", "OPENAI_API_BASE")),
 }
 
 

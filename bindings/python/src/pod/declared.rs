@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quotum::layer::Tokenizer;
 use quotum::layer::admission::deployment::{Deployment, Settings};
-use quotum::layer::parts::Inferred;
+use quotum::layer::parts::{Inferred, Profile, name_for_rules};
 use quotum::ledger::{WindowKind, WindowLength, Zone};
 use quotum::pod::terms::{Terms, class_weights};
 use quotum::{Builder, Handle, Quota, Unit};
@@ -95,15 +95,24 @@ impl Declared {
     /// estimates that `previous` has learned.
     pub(super) fn deployment(&self, handle: Handle, previous: Option<&Deployment>) -> Result<Deployment, String> {
         let terms = self.read_terms()?.with_preset(handle.preset());
+        let model = self.model_ids.first().unwrap_or(&self.model);
         let settings = Settings {
             metering: terms.metering(Tokenizer::of_model(&self.model)),
             counting: terms.counting(self.model_ids.iter().map(String::as_str)).0,
-            model: &self.model,
+            model: &name_for_rules(model, self.is_at_openai(&terms)),
             burst_wait: terms.burst_wait(),
             profile: terms.profile(),
             inferred: self.inferred(&terms)?,
         };
         Ok(Deployment::with_cache_refunds(handle, settings, previous, terms.refunds_cached_input()))
+    }
+
+    /// Returns whether its upstream is OpenAI or Azure. The prefix `openai/` does not show that, because LiteLLM uses it
+    /// for every compatible server.
+    fn is_at_openai(&self, terms: &Terms) -> bool {
+        terms.profile().serves_openai()
+            || Profile::at_host(&self.host).is_some_and(Profile::serves_openai)
+            || self.model_ids.iter().any(|model| model.starts_with("azure/"))
     }
 
     /// Returns how its tokens are counted, if that is inferred from its host.

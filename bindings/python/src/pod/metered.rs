@@ -154,7 +154,7 @@ fn deployment(
         metering,
         counting,
         // No upstream model name is configured, because a client from `Limiter.wrap` sends the one in its request.
-        model: "",
+        model: &quotum::layer::parts::name_for_rules("", profile.serves_openai()),
         burst_wait: if waits_in_burst { BURST_WAIT } else { handle.policy().wait },
         profile,
         inferred,

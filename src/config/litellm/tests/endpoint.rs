@@ -80,7 +80,8 @@ fn entry_with_unsupported_routing_is_skipped() {
             "model: azure/d, api_base: 'https://h.invalid', api_version: 21.10.2024",
             "api_version `21.10.2024` is not an Azure",
         ),
-        ("model: gpt-4-internal", "names no provider"),
+        ("model: text-embedding-005", "names no provider"),
+        ("model: olmo-2", "names no provider"),
         ("model: gpt-oss-120b", "names no provider"),
         ("model: azure/d, api_base: 'https://h.invalid', client_id: c, azure_username: u", "signs in with Entra"),
         ("model: vertex_ai/mistral-large, vertex_project: p", "through an API that quotum does not support"),
@@ -442,4 +443,19 @@ fn wildcards_resolve_to_their_providers() {
         let message = served(name, params).unwrap_err();
         assert!(message.contains(why), "{name} {params}: {message}");
     }
+}
+
+#[test]
+fn a_bare_name_is_openais_by_its_form_or_by_the_prices_file() {
+    let base = |model: &str, rest: &str| resolve(&format!("model: '{model}'"), rest).ok().map(|(base, _)| base);
+    let openai = base("openai/m", "");
+    assert!(openai.is_some());
+
+    for model in ["gpt-6-astra", "gpt-12.1-lyra", "o7-deep", "ft:gpt-9:acme::x", "text-embedding-3-small", "tts-1-hd"] {
+        assert_eq!(base(model, ""), openai, "{model}");
+    }
+
+    let prices = concat!("quotum: { prices_file: '", env!("CARGO_MANIFEST_DIR"), "/tests/prices/providers.json' }");
+    assert_eq!([base("lyra-latest", ""), base("lyra-latest", prices)], [None, openai]);
+    assert_eq!(base("mistral-lyra", prices), None, "the file lists it for another provider");
 }
