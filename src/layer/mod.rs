@@ -93,12 +93,13 @@ pub mod parts {
     pub use super::json_elide::JsonElider;
     pub use super::offload::{LARGE, OffloadPermits, offload};
     pub use super::price::blocked::{Blocked, Owner};
-    pub use super::price::details::{Details, Tier};
+    pub use super::price::details::Details;
     pub use super::price::file::{Listing, Prices, price_field};
     pub use super::price::list::PriceList;
     pub use super::price::quote::Quote;
     pub use super::price::rates::{Part, Price, Rate};
     pub use super::price::spend::{BudgetPayer, Spend};
+    pub use super::price::tier::Tier;
     pub use super::provider::accounting::{Counted, Counting};
     pub use super::provider::inferred::{Inferred, WrittenCounting};
     pub use super::provider::limit_headers::LimitFormat;
@@ -115,6 +116,7 @@ pub mod parts {
     pub use super::response::caller_charge::{observe, reserve};
     pub use super::response::caller_reservation::CallerReservation;
     pub use super::response::charge::Charge;
+    pub use super::response::error_body::{MAX_ERROR_BODY, is_only_error};
     pub use super::response::format::{encoding, form, media_type};
     pub use super::response::framing::Framing;
     pub use super::response::observation::{Ending, Observation};

@@ -67,7 +67,7 @@ fn own_price(check: &mut Check<'_>, written: &Spanned<Tree>, model: &str, parent
     let field = format!("{parent}.price");
     let problems_before = check.problems.len();
     let mut price = Price::default();
-    rates(check, &mut price, written, 0, Tier::Standard, &field);
+    rates(check, &mut price, written, 0, Tier::STANDARD, &field);
 
     // An invalid rate is also absent from `price`, so a rate is reported as missing only if there is no error yet.
     let needs_output = !is_for_embeddings(model) && !price.has(Part::Output);
@@ -109,7 +109,7 @@ fn rates(check: &mut Check<'_>, price: &mut Price, written: &Spanned<Tree>, abov
                 Some(rate) => price.set(*part, above, tier, rate),
                 None => check.problem(at, field, "is not a price. Write the dollars per million tokens, such as 2.50"),
             },
-            ("priority" | "flex", _) if tier == Tier::Standard => {
+            ("priority" | "flex", _) if tier == Tier::STANDARD => {
                 rates(check, price, value, above, Tier::of(name).unwrap_or_default(), &field);
             }
             ("long_context", _) if above == 0 => {

@@ -1,8 +1,8 @@
 //! Pass-through dialect for all other API paths. Requests and responses are forwarded byte for byte.
 //!
 //! The reservation is an estimate, not an upper bound: the body's size in bytes, plus `max_tokens` or the default for
-//! requests without it. If the response has a usage object in any known format, that usage is charged. Otherwise the
-//! estimate stays charged.
+//! requests without it. If the response has a usage object in any known format, that usage is charged. Without one,
+//! or if it is zero, the estimate stays charged.
 
 use bytes::Bytes;
 use serde::Deserialize;
@@ -129,7 +129,12 @@ impl ReadUsage for Other {
 
         let report = serde_json::from_slice::<ResponseBody<'_>>(response)
             .map_or(Report::None, |response| Report::of(response.usage.or(response.usage_metadata)));
-        if Self::is_scoring(&self.path) { report.map(Tally::without_generation) } else { report }
+        match report {
+            // A job that runs after its request has returned reports zeros until then.
+            Report::Told(tally) if tally.is_zero() => Report::None,
+            _ if Self::is_scoring(&self.path) => report.map(Tally::without_generation),
+            _ => report,
+        }
     }
 
     fn event(&self, event: &[u8]) -> Event {
@@ -220,6 +225,9 @@ mod tests {
         assert!(other.report(br#"{"usage":{"input_tokens":5,"output_tokens":4}}"#).has_usage());
         assert!(other.report(br#"{"usageMetadata":{"totalTokenCount":4}}"#).has_usage());
         assert_eq!(other.report(br#"{"data":[]}"#), Report::None);
+        assert_eq!(other.report(br#"{"usage":{"input_tokens":0,"output_tokens":0}}"#), Report::None);
+        assert!(other.report(br#"{"usage":{"input_tokens":0,"cache_read_input_tokens":4}}"#).has_usage());
+        assert!(other.report(br#"{"usage":{"output_tokens":4}}"#).has_usage());
         assert_eq!(other.report(br#"{"usage":{"total_tokens":-4}}"#), Report::Lie);
     }
 }

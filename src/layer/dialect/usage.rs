@@ -85,6 +85,12 @@ impl Tally {
         Self { output: Some(self.output.unwrap_or(0)), ..self }
     }
 
+    /// Returns whether the tally has no count above zero.
+    pub(in crate::layer) fn is_zero(self) -> bool {
+        let counts = [self.prompt(), self.output, self.total, self.cache_read, self.cache_written];
+        counts.into_iter().flatten().all(|count| count == 0)
+    }
+
     /// Returns the prompt's tokens, including cached ones.
     pub fn prompt(self) -> Option<u64> {
         let compacted = self.compaction.unwrap_or_default().prompt;
@@ -131,7 +137,7 @@ pub enum Report {
 
 impl Report {
     /// Reads a usage object.
-    pub(super) fn of(usage: Option<&RawValue>) -> Self {
+    pub(in crate::layer) fn of(usage: Option<&RawValue>) -> Self {
         let Some(usage) = usage.filter(|usage| usage.get() != "null") else { return Self::None };
         serde_json::from_str(usage.get()).map_or(Self::Lie, |fields| Self::of_fields(&fields))
     }

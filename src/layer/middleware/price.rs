@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use crate::layer::price::details::Tier;
 use crate::layer::price::file::{Listing, Prices};
 use crate::layer::price::list::PriceList;
 use crate::layer::price::rates::{Part, Price, Rate};
+use crate::layer::price::tier::Tier;
 
 /// What a model's tokens cost.
 #[derive(Clone, Debug)]
@@ -26,7 +26,7 @@ impl ModelPrice {
         for (part, dollars) in [(Part::Input, input), (Part::Output, output)] {
             let invalid =
                 || PriceError(format!("{dollars} is not a price. Give dollars per million tokens, such as 2.5"));
-            price.set(part, 0, Tier::Standard, Rate::per_million(dollars).ok_or_else(invalid)?);
+            price.set(part, 0, Tier::STANDARD, Rate::per_million(dollars).ok_or_else(invalid)?);
         }
         Ok(Self(PriceList::only(price)))
     }

@@ -4,44 +4,19 @@
 //! that its tokens are charged at the ordinary rate.
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::Value;
 
 use super::searches::Searches;
+use super::tier::Tier;
 use crate::layer::dialect::Bulk;
-
-/// A provider's service tier.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-#[non_exhaustive]
-#[expect(missing_docs, reason = "the variants are the providers' names")]
-pub enum Tier {
-    #[default]
-    Standard,
-    Flex,
-    Balanced,
-    Priority,
-    Ultrafast,
-}
-
-impl Tier {
-    /// Parses a `service_tier`. Returns `None` for `auto`, which leaves the choice to the provider.
-    pub fn of(name: &str) -> Option<Self> {
-        match name.to_ascii_lowercase().as_str() {
-            "auto" => None,
-            "flex" => Some(Self::Flex),
-            "balanced" => Some(Self::Balanced),
-            "priority" | "fast" => Some(Self::Priority),
-            "ultrafast" => Some(Self::Ultrafast),
-            _ => Some(Self::Standard),
-        }
-    }
-}
 
 /// The service options of a request, and how many of its tokens are of each specially priced kind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Details {
     pub(super) tier: Option<Tier>,
+    /// The endpoint, if it has its own prices. They apply in every tier.
+    pub(super) endpoint: Option<Tier>,
     pub(super) is_fast: bool,
     pub(super) is_us_only: bool,
     /// Whether the request may write to a cache for an hour or longer, and whether it may contain audio or video, or

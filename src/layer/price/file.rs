@@ -12,9 +12,9 @@ use jiff::tz::TimeZone;
 use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
-use super::details::Tier;
 use super::rates::{Part, Price, Rate, SearchFee};
 use super::searches::CONTEXT_SIZES;
+use super::tier::Tier;
 use crate::layer::provider::model_ids::{DATES, profile_model, without_ending};
 
 /// The start of the field names of each part. A name may continue with a threshold and a tier.
@@ -39,17 +39,24 @@ const TOKEN_MODES: [&str; 5] = ["chat", "completion", "responses", "embedding", 
 /// The most entries of one model's `scheduled_pricing`.
 const MAX_CHANGES: usize = 100;
 
+/// Words at the end of a price field that name no tier, but a condition that is not applied.
+const NO_TIERS: [&str; 3] = ["above", "batches", "cache"];
+
 /// Parses the name of a price field: its part, the prompt length above which it applies, and its tier.
 pub fn price_field(name: &str) -> Option<(Part, u64, Tier)> {
-    let tiered = name.rsplit_once('_').and_then(|(rest, tier)| Some((rest, Tier::of(tier)?)));
-    let (name, tier) = tiered.filter(|(_, tier)| *tier != Tier::Standard).unwrap_or((name, Tier::Standard));
+    let matching = FIELDS.iter().filter_map(|(start, part)| Some((*part, name.strip_prefix(start)?)));
+    let (part, rest) = matching.min_by_key(|(_, rest)| rest.len())?;
 
-    let (name, above) = match name.strip_suffix("_tokens").and_then(|name| name.rsplit_once("_above_")) {
-        Some((name, above)) => (name, above.replace('k', "000").parse().ok()?),
-        None => (name, 0),
+    let (above, rest) = match rest.strip_prefix("_above_").and_then(|rest| rest.split_once("_tokens")) {
+        Some((above, rest)) => (above.replace('k', "000").parse().ok()?, rest),
+        None => (0, rest),
     };
+    if rest.is_empty() {
+        return Some((part, above, Tier::STANDARD));
+    }
 
-    FIELDS.iter().find(|(known, _)| *known == name).map(|(_, part)| (*part, above, tier))
+    let suffix = rest.strip_prefix('_').filter(|suffix| !suffix.split('_').any(|word| NO_TIERS.contains(&word)))?;
+    Some((part, above, Tier::of(suffix).filter(|tier| *tier != Tier::STANDARD)?))
 }
 
 /// What a prices file says about a model.
@@ -71,6 +78,8 @@ pub struct Prices {
     aliases: BTreeMap<String, String>,
     /// Each provider's highest price.
     highest: BTreeMap<String, Arc<Price>>,
+    /// Each provider's price with the highest rate for an image's tokens.
+    highest_for_images: BTreeMap<String, Arc<Price>>,
 }
 
 impl Prices {
@@ -85,7 +94,7 @@ impl Prices {
             format!("is not a JSON object (line {line}, column {column}). Use the format of LiteLLM's price file")
         })?;
 
-        let Self { mut models, mut aliases, mut highest } = Self::default();
+        let Self { mut models, mut aliases, mut highest, mut highest_for_images } = Self::default();
         // In LiteLLM's file, `sample_spec` describes the format and is no model.
         for (name, entry) in entries.into_iter().filter(|(name, _)| name != "sample_spec") {
             let Ok(entry) = serde_json::from_str::<Map<String, Value>>(entry.get()) else { continue };
@@ -101,6 +110,11 @@ impl Prices {
             {
                 highest.insert(provider.to_owned(), Arc::clone(price));
             }
+            if let Listing::Tokens(price) = &listing
+                && price.image_rate() > highest_for_images.get(provider).and_then(|known| known.image_rate())
+            {
+                highest_for_images.insert(provider.to_owned(), Arc::clone(price));
+            }
 
             let other_names = entry.get("aliases").and_then(Value::as_array).into_iter().flatten();
             for alias in other_names.filter_map(Value::as_str) {
@@ -112,7 +126,7 @@ impl Prices {
         if models.is_empty() {
             return Err("has no prices. Give each model an input_cost_per_token and an output_cost_per_token".into());
         }
-        Ok(Self { models, aliases, highest })
+        Ok(Self { models, aliases, highest, highest_for_images })
     }
 
     /// Looks up a model with and without its provider's prefix, and then without its date or version.
@@ -151,10 +165,25 @@ impl Prices {
 
     /// Returns the highest price of a provider. If that is unknown, it is the provider that lists `model`, or any.
     pub(super) fn highest(&self, provider: Option<&str>, model: &str) -> Option<&Price> {
+        self.highest_in(&self.highest, provider, model, Price::rank)
+    }
+
+    /// As [`Self::highest`], for the tokens of images.
+    pub(super) fn highest_for_images(&self, provider: Option<&str>, model: &str) -> Option<&Price> {
+        self.highest_in(&self.highest_for_images, provider, model, |price| price.image_rate().unwrap_or_default())
+    }
+
+    fn highest_in<'a>(
+        &self,
+        by_provider: &'a BTreeMap<String, Arc<Price>>,
+        provider: Option<&str>,
+        model: &str,
+        rank: fn(&Price) -> Rate,
+    ) -> Option<&'a Price> {
         let provider = provider.or_else(|| Some(&self.entry(None, model)?.0)).unwrap_or_default();
         let of = |is_same: fn(&str, &str) -> bool| {
-            let prices = self.highest.iter().filter(|(listed, _)| is_same(provider, listed));
-            prices.map(|(_, price)| &**price.current()).max_by_key(|price| price.rank())
+            let prices = by_provider.iter().filter(|(listed, _)| is_same(provider, listed));
+            prices.map(|(_, price)| &**price.current()).max_by_key(|price| rank(price))
         };
         of(is_variant).or_else(|| of(serves))
     }
@@ -298,7 +327,7 @@ fn listing(entry: &Map<String, Value>) -> Option<Listing> {
     if !price.has(Part::Output)
         && let Some(rate) = of_images
     {
-        price.set(Part::Output, 0, Tier::Standard, rate);
+        price.set(Part::Output, 0, Tier::STANDARD, rate);
     }
 
     // Some entries have token prices of zero beside the prices that really apply.
@@ -320,6 +349,12 @@ fn listing(entry: &Map<String, Value>) -> Option<Listing> {
     price.context_window = size("max_input_tokens").filter(|tokens| *tokens > 0);
     price.reasons = entry.get("supports_reasoning").and_then(Value::as_bool);
 
+    // An image model lists endpoints that are priced by other units too.
+    if of_images.is_none() {
+        let endpoints = entry.get("supported_endpoints").and_then(Value::as_array).into_iter().flatten();
+        price.endpoints = endpoints.filter_map(|path| Some(path.as_str()?.strip_prefix("/v1")?.to_owned())).collect();
+    }
+
     let has_output = price.has(Part::Output) || matches!(mode, Some("embedding" | "moderation"));
     (price.has(Part::Input) && has_output).then(|| Listing::Tokens(Arc::new(price)))
 }
@@ -331,7 +366,9 @@ fn token_rates(entry: &Map<String, Value>) -> Option<Price> {
     let ranges = ranges.filter_map(|range| Some((range.as_object()?, number(&range["range"][0])? as u64)));
     for (fields, start) in [(entry, 0)].into_iter().chain(ranges) {
         for (name, value) in fields.iter().filter(|(_, value)| !value.is_null()) {
-            if let Some((part, above, tier)) = price_field(name) {
+            // A suffix names a tier only if its field has a number.
+            let field = price_field(name).filter(|(.., tier)| *tier == Tier::STANDARD || number(value).is_some());
+            if let Some((part, above, tier)) = field {
                 price.set(part, above.max(start), tier, Rate::per_token(number(value)?)?);
             } else if is_unapplied(name, value) {
                 price.unapplied.push(name.escape_debug().to_string());

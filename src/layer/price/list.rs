@@ -100,6 +100,11 @@ impl PriceList {
         self.file.highest(self.provider.as_deref(), &self.model)
     }
 
+    /// Returns the price that is charged for an image model that is not listed, if the file has any such price.
+    pub(super) fn unlisted_for_images(&self) -> Option<&Price> {
+        self.file.highest_for_images(self.provider.as_deref(), &self.model)
+    }
+
     /// Returns the price that is charged for a model that is not listed.
     pub(super) fn unlisted(&self) -> &Price {
         self.highest().filter(|price| price.rank() > self.own.rank()).unwrap_or(&self.own)

@@ -11,3 +11,5 @@ mod searches;
 pub(super) mod spend;
 #[cfg(test)]
 mod tests;
+pub(super) mod tier;
+mod tools;

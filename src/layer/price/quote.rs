@@ -4,13 +4,16 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use memchr::memmem;
 
 use super::blocked::Blocked;
 use super::details::Details;
 use super::file::base_name;
 use super::list::PriceList;
 use super::rates::{Part, Price, SearchFee};
-use super::reported::Reported;
+use super::reported::{Reported, ToolUse};
+use super::tier::Tier;
+use super::tools::{self, IMAGE, IMAGE_TOKENS, StreamedImages, Tool};
 use crate::Usd;
 use crate::layer::dialect::prompt_size::{FIRST_DENSITIES, Kind};
 use crate::layer::dialect::tools::{Source, other_models};
@@ -21,7 +24,8 @@ use crate::layer::estimate::prompt_bound::Prompts;
 use crate::layer::tuning::{FIRST_OUTPUT, LONGEST_OUTPUT};
 use crate::poison::IgnorePoison;
 
-/// The endpoints whose cost follows from their tokens, as does that of every native `:OPERATION`.
+/// The endpoints whose cost follows from their tokens, as does that of every native `:OPERATION`. A model's
+/// `supported_endpoints` adds newer ones.
 const PRICED_BY_TOKENS: [&str; 6] =
     ["/chat/completions", "/completions", "/embeddings", "/responses", "/responses/compact", "/messages"];
 
@@ -42,6 +46,9 @@ pub struct Quote {
     asked: Details,
     /// The other models that it lets the upstream run.
     others: Vec<String>,
+    /// Its hosted tools that may run a model.
+    tools: Vec<Tool>,
+    images: StreamedImages,
     reported: Reported,
     events: u8,
     /// The upper bound of the prompt's tokens.
@@ -75,7 +82,9 @@ impl Quote {
         prices.own = Arc::clone(prices.own.current());
         let makes_images = IMAGES.contains(&path) && prices.own.has(Part::ImageOutput);
         // Providers charge for reranking by the query, so only the operator can say that tokens determine its cost.
-        let is_by_tokens = PRICED_BY_TOKENS.contains(&path) || (prices.is_written && Other::is_scoring(path));
+        let is_priced_scoring = prices.is_written && Other::is_scoring(path);
+        let is_listed = prices.own.endpoints.iter().any(|endpoint| endpoint == path);
+        let is_by_tokens = PRICED_BY_TOKENS.contains(&path) || is_listed || is_priced_scoring;
         // A cap of 0 marks an API without output, such as embeddings, which needs no price for it.
         if !prices.own.has(Part::Output) && call.cap != Some(0) {
             return Err(Blocked::UnpricedModel);
@@ -90,6 +99,7 @@ impl Quote {
         let prices_audio = may_cost(&[Part::AudioInput, Part::VideoInput, Part::AudioOutput]);
         let mut asked = Details::of_request(body, bulk, prices_long_cache, prices_audio);
         asked.image_output = if makes_images { u64::MAX } else { 0 };
+        asked.endpoint = Some(Tier::named(path.trim_start_matches('/'))).filter(|tier| prices.own.has_tier(*tier));
         if prompts.has_server_tools {
             for chunk in bulk.chunks(body.clone()).iter() {
                 asked.searches.read_request(chunk);
@@ -108,7 +118,9 @@ impl Quote {
         Ok(Self {
             asked,
             others,
-            reported: Reported { details: asked, ..Reported::default() },
+            tools: if path == "/responses" { tools::of_request(body, bulk) } else { Vec::new() },
+            images: StreamedImages::default(),
+            reported: before_response(&prices.own, asked),
             events: 0,
             prompt: demand.prompt,
             likely_prompt,
@@ -137,7 +149,8 @@ impl Quote {
             return Err(Blocked::UnpricedOther(model.to_owned()));
         }
 
-        let is_free = self.prices.own.is_free() && self.other_models().next().is_none();
+        let has_priced_tool = self.tools.iter().any(|tool| !self.tool_price(&tool.family, &tool.model).is_free());
+        let is_free = self.prices.own.is_free() && self.other_models().next().is_none() && !has_priced_tool;
         Ok((!is_free).then_some(self))
     }
 
@@ -166,9 +179,21 @@ impl Quote {
         self.prices.other(model).unwrap_or_else(|| self.prices.unlisted()).upper_bound(prompt, output, &self.asked)
     }
 
-    /// Returns the cost of the request if all its models generate this output.
+    /// Returns the assumed cost of one image, if the request offers the image tool. The number of images has no bound.
+    pub(super) fn image_allowance(&self) -> Usd {
+        let details = Details { image_output: IMAGE_TOKENS, ..Details::default() };
+        let offered = self.tools.iter().filter(|tool| tool.family == IMAGE);
+        offered
+            .map(|tool| self.tool_price(IMAGE, &tool.model).cost(0, IMAGE_TOKENS, &details))
+            .max()
+            .unwrap_or_default()
+    }
+
+    /// Returns the cost of the request if all its models generate this output, and its image tool makes an image.
     pub(in crate::layer) fn cost_at_all_models(&self, prompt: u64, output: u64) -> Usd {
-        sum(self.others.iter().map(|model| self.bound_at(model, prompt, output)).chain([self.cost(prompt, output)]))
+        let own = self.at_reported_model(|price| price.cost(prompt, output, &self.reported.details));
+        let others = self.others.iter().map(|model| self.bound_at(model, prompt, output));
+        sum(others.chain([own, self.image_allowance()])).max(self.cost(prompt, output))
     }
 
     /// Returns the cost of the prompt without its files if all of it is cached, and the cost of an ordinary response.
@@ -193,15 +218,20 @@ impl Quote {
     /// Reads a response or an event. Of a stream, only the first events and those with usage are parsed.
     pub(in crate::layer) fn read(&mut self, json: &[u8], report: Report) {
         self.events = self.events.saturating_add(1);
+        let may_name_model = self.events <= FIRST_EVENTS && self.reported.model.is_empty();
+        let has_tool_usage = || !self.tools.is_empty() && memmem::find(json, b"\"tool_usage\"").is_some();
         if report == Report::Lie {
             // One implausible report invalidates the earlier ones too.
-            self.reported = Reported { details: self.asked, ..Reported::default() };
-        } else if report != Report::None || (self.events <= FIRST_EVENTS && self.reported.model.is_empty()) {
+            self.reported = before_response(&self.prices.own, self.asked);
+        } else if report != Report::None || may_name_model || has_tool_usage() {
             self.reported.read(json);
         }
 
         if self.has_server_tools || (report != Report::None && self.prices.own.search != SearchFee::default()) {
             self.reported.details.searches.read_response(json);
+        }
+        if !self.tools.is_empty() {
+            self.images.read(json);
         }
     }
 
@@ -217,23 +247,63 @@ impl Quote {
 
     /// Returns the cost of the reported usage.
     pub(in crate::layer) fn cost_of(&self, usage: Usage) -> Usd {
-        let Reported { details, steps, cost, .. } = &self.reported;
+        let Reported { details, cost, .. } = &self.reported;
         if let Some(cost) = cost
             && (!self.prices.is_written || self.has_other_answered())
         {
             return *cost;
         }
 
-        let steps = steps.iter().map(|step| {
-            let price = step.model.as_ref().map_or(&*self.prices.own, |model| self.price_of(model));
-            price.cost(step.prompt, step.output, &step.details)
-        });
-        sum(steps.chain([self.at_reported_model(|price| price.cost_of(usage, details))]))
+        sum(self.costs_beside_usage().chain([self.at_reported_model(|price| price.cost_of(usage, details))]))
     }
 
     /// Returns the cost of tokens that were not reported.
     pub(in crate::layer) fn cost(&self, prompt: u64, output: u64) -> Usd {
-        self.at_reported_model(|price| price.cost(prompt, output, &self.reported.details))
+        let own = self.at_reported_model(|price| price.cost(prompt, output, &self.reported.details));
+
+        // A stream shows its images before their usage, which a client that leaves would otherwise never pay.
+        let are_images_reported = self.reported.tool_uses.iter().any(|used| used.family == IMAGE);
+        let images = if are_images_reported { 0 } else { self.images.count() };
+        let of_images = Usd::from_micros(self.image_allowance().micros().saturating_mul(images));
+
+        sum(self.costs_beside_usage().chain([own, of_images]))
+    }
+
+    /// Returns the costs of the reported steps and tools that the response's usage leaves out.
+    fn costs_beside_usage(&self) -> impl Iterator<Item = Usd> {
+        let steps = self.reported.steps.iter().map(|step| {
+            let price = step.model.as_ref().map_or(&*self.prices.own, |model| self.price_of(model));
+            price.cost_of(step.usage, &step.details)
+        });
+        steps.chain(self.reported.tool_uses.iter().map(|used| self.cost_of_tool(used)))
+    }
+
+    /// Returns the cost of a tool's tokens. Its model is named by its usage, by the response, or else by the request.
+    fn cost_of_tool(&self, used: &ToolUse) -> Usd {
+        let at_model = |model: &str| {
+            if self.prices.other(model).is_none() && !self.prices.own.is_free() {
+                warn_of_missing_price(if model.is_empty() { &used.family } else { model });
+            }
+            self.tool_price(&used.family, model).cost_of(used.usage, &used.details)
+        };
+        if !used.model.is_empty() {
+            return at_model(&used.model);
+        }
+
+        // The usage of several tools of one family is reported as a sum, so the most expensive one applies.
+        let at_named = |tools: &[Tool]| {
+            let named = tools.iter().filter(|tool| tool.family == used.family && !tool.model.is_empty());
+            named.map(|tool| at_model(&tool.model)).max()
+        };
+        at_named(&self.reported.tools).or_else(|| at_named(&self.tools)).unwrap_or_else(|| at_model(""))
+    }
+
+    /// Returns the price of a tool's model. At a free deployment, only a listed model has one.
+    fn tool_price(&self, family: &str, model: &str) -> &Price {
+        let prices = &self.prices;
+        let if_free = || prices.own.is_free().then_some(&*prices.own);
+        let for_images = || prices.unlisted_for_images().filter(|_| family == IMAGE);
+        prices.other(model).or_else(if_free).or_else(for_images).unwrap_or_else(|| prices.unlisted())
     }
 
     /// Returns whether a router's choice, a fallback or a model that the request names has answered.
@@ -265,17 +335,8 @@ impl Quote {
 
     /// Returns the price of another model that has run, and warns once if it is not listed.
     fn price_of(&self, model: &str) -> &Price {
-        static LOGGED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
         self.prices.other(model).unwrap_or_else(|| {
-            let mut logged = LOGGED.lock().ignore_poison();
-            if logged.len() < MAX_LOGGED && logged.insert(model.to_owned()) {
-                tracing::warn!(
-                    event = "model_not_priced",
-                    model,
-                    "a response used a model without a price, and is charged at the provider's highest known price. \
-                     Add the model to the prices file"
-                );
-            }
+            warn_of_missing_price(model);
             self.prices.unlisted()
         })
     }
@@ -302,7 +363,9 @@ impl Quote {
 pub(in crate::layer) struct StoredQuote {
     model: String,
     other_models: Vec<String>,
-    tier: Option<super::details::Tier>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    tools: Vec<Tool>,
+    tier: Option<Tier>,
     search_context_size: u8,
     has_only_search: bool,
     prompt: u64,
@@ -316,6 +379,7 @@ impl StoredQuote {
         Self {
             model: quote.prices.model.clone(),
             other_models: quote.others.clone(),
+            tools: quote.tools.clone(),
             tier: quote.reported.details.tier,
             search_context_size: quote.asked.searches.context_size,
             has_only_search: quote.asked.searches.is_only_tool(),
@@ -337,6 +401,8 @@ impl StoredQuote {
             prices,
             asked,
             others: self.other_models,
+            tools: self.tools,
+            images: StreamedImages::default(),
             reported: Reported { details: asked, ..Reported::default() },
             events: 0,
             prompt: self.prompt,
@@ -349,6 +415,27 @@ impl StoredQuote {
             is_capped: true,
             is_strict: self.is_strict,
         })
+    }
+}
+
+/// Returns what is assumed until a response reports otherwise: the options that the request asks for.
+fn before_response(own: &Price, mut details: Details) -> Reported {
+    // An upstream may ignore a tier, so an arbitrary name must not lower a request's price.
+    details.tier.take_if(|tier| !tier.is_known_discount() && own.is_discounted(*tier));
+    Reported { details, ..Reported::default() }
+}
+
+/// Logs once for each model that it is charged at the highest price.
+fn warn_of_missing_price(model: &str) {
+    static LOGGED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    let mut logged = LOGGED.lock().ignore_poison();
+    if logged.len() < MAX_LOGGED && logged.insert(model.to_owned()) {
+        tracing::warn!(
+            event = "model_not_priced",
+            model,
+            "a response used a model without a price, and is charged at the provider's highest known price. Add the \
+             model to the prices file"
+        );
     }
 }
 

@@ -8,8 +8,9 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 
-use super::details::{Details, Tier};
+use super::details::Details;
 use super::searches::CONTEXT_SIZES;
+use super::tier::Tier;
 use crate::Usd;
 use crate::layer::dialect::Usage;
 
@@ -112,6 +113,8 @@ pub struct Price {
     pub(crate) context_window: Option<u64>,
     /// `None` if the prices file does not say.
     pub(super) reasons: Option<bool>,
+    /// The paths of its `supported_endpoints`, without `/v1`.
+    pub(super) endpoints: Vec<String>,
     pub(super) search: SearchFee,
     /// The prices that replace these, and from when.
     pub(super) next: Option<(Timestamp, Arc<Self>)>,
@@ -136,12 +139,28 @@ impl Price {
 
     /// Returns whether the part has a rate that applies to every request.
     pub fn has(&self, part: Part) -> bool {
-        self.rates.contains_key(&(part, 0, Tier::Standard))
+        self.rates.contains_key(&(part, 0, Tier::STANDARD))
     }
 
     /// Returns whether one of these parts has a rate of its own, in any tier and for any length.
     pub(super) fn has_any(&self, parts: &[Part]) -> bool {
         self.rates.keys().any(|(part, ..)| parts.contains(part))
+    }
+
+    /// Returns whether a tier has a rate of its own.
+    pub(super) fn has_tier(&self, tier: Tier) -> bool {
+        self.rates.keys().any(|(.., of)| *of == tier)
+    }
+
+    /// Returns whether a tier has a rate below the standard one.
+    pub(super) fn is_discounted(&self, tier: Tier) -> bool {
+        let is_lower = |part, above: u64, rate| rate < self.rate(part, Tier::STANDARD, above.saturating_add(1));
+        self.rates.iter().any(|((part, above, of), rate)| *of == tier && is_lower(*part, *above, *rate))
+    }
+
+    /// Returns the standard rate of an image's tokens, if they have one.
+    pub(super) fn image_rate(&self) -> Option<Rate> {
+        self.rates.get(&(Part::ImageOutput, 0, Tier::STANDARD)).copied()
     }
 
     /// Returns whether no rate is set.
@@ -155,18 +174,19 @@ impl Price {
     }
 
     pub(super) fn is_output_free(&self) -> bool {
-        self.rate(Part::Output, Tier::Standard, 0).0 == 0
+        self.rate(Part::Output, Tier::STANDARD, 0).0 == 0
     }
 
     /// Returns a value by which prices are ordered: the sum of the standard rates of input and output.
     pub fn rank(&self) -> Rate {
-        Rate([Part::Input, Part::Output].map(|part| self.rate(part, Tier::Standard, 0).0).iter().sum())
+        Rate([Part::Input, Part::Output].map(|part| self.rate(part, Tier::STANDARD, 0).0).iter().sum())
     }
 
     /// Takes what the model can do from its entry in the prices file, but no price.
     #[must_use]
     pub fn with_limits_of(self, listed: &Self) -> Self {
-        Self { max_output: listed.max_output, context_window: listed.context_window, reasons: listed.reasons, ..self }
+        let Self { max_output, context_window, reasons, .. } = *listed;
+        Self { max_output, context_window, reasons, endpoints: listed.endpoints.clone(), ..self }
     }
 
     /// Completes the prices of a LiteLLM deployment from the model's entry in the prices file. If the deployment sets
@@ -186,7 +206,7 @@ impl Price {
 
         let unapplied =
             BTreeSet::from_iter(self.unapplied.iter().chain(&listed.unapplied)).into_iter().cloned().collect();
-        Self { search, rates, next, unapplied, ..*listed }
+        Self { search, rates, next, unapplied, endpoints: listed.endpoints.clone(), ..*listed }
     }
 
     /// Returns the prices that replace these at exactly this time, or else these.
@@ -201,13 +221,13 @@ impl Price {
     fn rate(&self, part: Part, tier: Tier, prompt: u64) -> Rate {
         let has_own = |part| self.rates.contains_key(&(part, 0, tier));
         // A tier's output price also covers reasoning, unless the tier has a price for that.
-        if part == Part::Reasoning && tier != Tier::Standard && has_own(Part::Output) && !has_own(part) {
+        if part == Part::Reasoning && tier != Tier::STANDARD && has_own(Part::Output) && !has_own(part) {
             return self.rate(Part::Output, tier, prompt);
         }
 
         // The range ends before `prompt`, because a threshold must be exceeded. Threshold 0 applies to an empty prompt.
-        let applying = self.rates.range((part, 0, Tier::Standard)..(part, prompt.max(1), Tier::Standard));
-        match applying.rev().find(|((.., of), _)| [tier, Tier::Standard].contains(of)) {
+        let applying = self.rates.range((part, 0, Tier::STANDARD)..(part, prompt.max(1), Tier::STANDARD));
+        match applying.rev().find(|((.., of), _)| [tier, Tier::STANDARD].contains(of)) {
             Some((_, rate)) => *rate,
             None => part.fallback().map_or_else(Rate::default, |part| self.rate(part, tier, prompt)),
         }
@@ -222,7 +242,7 @@ impl Price {
     pub fn cost(&self, prompt: u64, output: u64, details: &Details) -> Usd {
         // Google does not bill what its search retrieves, but reports one count for all tools.
         let prompt = prompt.saturating_sub(if details.searches.is_only_tool() { details.tool_input } else { 0 });
-        let tier = details.tier.unwrap_or_default();
+        let tier = details.endpoint.or(details.tier).unwrap_or_default();
 
         // Each part takes its tokens out of the total, so the last one gets what the others leave.
         let sum = |total: u64, parts: &[(Part, u64)]| {
@@ -259,7 +279,7 @@ impl Price {
     /// Returns the most that a request can cost, given upper bounds of its tokens and the options that it asks for.
     pub(super) fn upper_bound(&self, prompt: u64, output: u64, asked: &Details) -> Usd {
         // An account can make priority its default tier. Any tier can fall back to the standard one.
-        let tiers = [asked.tier.unwrap_or(Tier::Priority), Tier::Standard];
+        let tiers = [asked.endpoint.or(asked.tier).unwrap_or(Tier::PRIORITY), Tier::STANDARD];
         let highest = |is_output: bool| {
             let applies = |(part, above, tier): &(Part, u64, Tier)| {
                 let is_possible = match part {
@@ -309,7 +329,7 @@ impl fmt::Display for Price {
         ];
         let parts = parts.into_iter().filter(|(part, _)| self.has(*part));
         let rates: Vec<_> =
-            parts.map(|(part, name)| format!("{} {name}", self.rate(part, Tier::Standard, 0))).collect();
+            parts.map(|(part, name)| format!("{} {name}", self.rate(part, Tier::STANDARD, 0))).collect();
         write!(f, "{} per million tokens", rates.join(", "))?;
 
         if let Some((from, _)) = &self.next {

@@ -5,13 +5,12 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::details::Details;
+use super::tools::{self, IMAGE, Tool};
 use crate::Usd;
+use crate::layer::dialect::{Report, Usage};
 
 /// A reported cost above this many dollars is an error, which must not use up a budget.
 const MAX_COST: f64 = 10_000.0;
-
-/// The same for the tokens of a step.
-const MAX_TOKENS: u64 = 1 << 28;
 
 /// The facts that a response has reported so far.
 #[derive(Debug, Default)]
@@ -22,16 +21,29 @@ pub(super) struct Reported {
     pub(super) has_fallen_back: bool,
     /// The billed steps that the top-level usage leaves out.
     pub(super) steps: Vec<Step>,
+    /// The entries of `tool_usage` that have tokens.
+    pub(super) tool_uses: Vec<ToolUse>,
+    /// The tools as the response repeats them, which may add the models that the provider chose.
+    pub(super) tools: Vec<Tool>,
     pub(super) cost: Option<Usd>,
 }
 
-/// An advisor's turn, or an attempt that was declined after some output.
+/// An advisor's turn, an attempt that was declined after some output, or a step of an unknown type.
 #[derive(Debug)]
 pub(super) struct Step {
     /// `None` for the deployment's own model.
     pub(super) model: Option<String>,
-    pub(super) prompt: u64,
-    pub(super) output: u64,
+    pub(super) usage: Usage,
+    pub(super) details: Details,
+}
+
+/// The tokens that a hosted tool has used.
+#[derive(Debug)]
+pub(super) struct ToolUse {
+    pub(super) family: String,
+    /// Empty if the entry names none.
+    pub(super) model: String,
+    pub(super) usage: Usage,
     pub(super) details: Details,
 }
 
@@ -43,6 +55,9 @@ struct Document<'a> {
     #[serde(alias = "serviceTier")]
     service_tier: Value,
     usage: Value,
+    tool_usage: Value,
+    #[serde(borrow)]
+    tools: Option<&'a RawValue>,
     #[serde(rename = "usageMetadata")]
     gemini_usage: Value,
     /// Events of the Responses, Interactions and Messages APIs wrap the response in these.
@@ -61,7 +76,8 @@ impl Reported {
         let Ok(outer) = serde_json::from_slice::<Document<'_>>(json) else { return };
         let inner = outer.response.or(outer.message).and_then(|inner| serde_json::from_str(inner.get()).ok());
 
-        for Document { model, service_tier, usage, gemini_usage, .. } in [Some(outer), inner].into_iter().flatten() {
+        for document in [Some(outer), inner].into_iter().flatten() {
+            let Document { model, service_tier, usage, tool_usage, tools, gemini_usage, .. } = document;
             if let Some(name) = model.as_str().filter(|name| (1..=256).contains(&name.len())) {
                 name.clone_into(&mut self.model);
             }
@@ -71,32 +87,38 @@ impl Reported {
             if let Some(steps) = usage["iterations"].as_array() {
                 self.read_steps(steps);
             }
+
+            if let Some(entries) = tool_usage.as_object() {
+                let uses = Vec::from_iter(entries.iter().filter_map(|(name, entry)| tool_use(name, entry)));
+                if let Some(tools) = tools.filter(|_| !uses.is_empty()) {
+                    self.tools = tools::of_list(tools.get());
+                }
+                self.tool_uses = uses;
+            }
         }
     }
 
     /// Reads `usage.iterations`: the steps that are billed beside the top-level usage, and the fallback that answered.
     fn read_steps(&mut self, steps: &[Value]) {
-        let model = |step: &Value| step["model"].as_str().unwrap_or_default().to_owned();
         let fallback = steps.iter().rfind(|step| step["type"] == "fallback_message").map(model);
         let first = steps.iter().find(|step| step["type"] == "message").map(model);
 
         let billed = steps.iter().filter_map(|step| {
-            let count = |name: &str| step[name].as_u64().filter(|tokens| *tokens <= MAX_TOKENS).unwrap_or(0);
+            let usage = tokens(step)?;
             let name = model(step);
-            let output = count("output_tokens");
             // If a fallback has answered, the attempts of all other models were declined. Those with output are billed.
-            let was_declined = output > 0 && fallback.as_ref().is_some_and(|last| *last != name);
-            let model = match step["type"].as_str()? {
+            let was_declined = usage.completion > 0 && fallback.as_ref().is_some_and(|last| *last != name);
+            let model = match step["type"].as_str().unwrap_or_default() {
                 "message" if was_declined && first.as_ref() == Some(&name) => None,
                 "message" | "fallback_message" if was_declined => Some(name),
-                "advisor_message" => Some(name),
-                _ => return None,
+                // The response's usage includes these already.
+                "message" | "fallback_message" | "compaction" => return None,
+                _ => Some(name),
             };
 
             let mut details = Details { is_us_only: self.details.is_us_only, ..Details::default() };
             details.read_response(&Value::Null, step);
-            let prompt = ["input_tokens", "cache_read_input_tokens", "cache_creation_input_tokens"].map(count);
-            Some(Step { model, prompt: prompt.iter().sum(), output, details })
+            Some(Step { model, usage, details })
         });
         self.steps = billed.collect();
 
@@ -105,6 +127,31 @@ impl Reported {
             self.has_fallen_back = true;
         }
     }
+}
+
+/// Returns the model of a step or of an entry of `tool_usage`. It is empty if there is none.
+fn model(entry: &Value) -> String {
+    entry["model"].as_str().filter(|name| name.len() <= 256).unwrap_or_default().to_owned()
+}
+
+/// Returns the tokens of a step or of an entry of `tool_usage`, unless it has none or they are implausible.
+fn tokens(entry: &Value) -> Option<Usage> {
+    let json = serde_json::value::to_raw_value(entry).ok()?;
+    let (Report::Told(zeros), Report::Told(tally)) = (Report::of_counts(0, 0), Report::of(Some(&json))) else {
+        return None;
+    };
+    zeros.then(tally).usage().filter(|usage| usage.total > 0)
+}
+
+/// Reads an entry of `tool_usage`.
+fn tool_use(name: &str, entry: &Value) -> Option<ToolUse> {
+    let usage = tokens(entry)?;
+    let family = tools::family(name).to_owned();
+
+    // Without a breakdown, all output of an image tool is images.
+    let mut details = Details { image_output: if family == IMAGE { u64::MAX } else { 0 }, ..Details::default() };
+    details.read_response(&Value::Null, entry);
+    Some(ToolUse { family, model: model(entry), usage, details })
 }
 
 /// Reads the cost that OpenRouter or Perplexity reports. Zero is ignored, because some gateways write it for unknown.

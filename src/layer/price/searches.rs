@@ -78,6 +78,7 @@ impl Searches {
             for details in ["server_tool_use", "prompt_tokens_details"] {
                 raise(&mut self.calls, usage[details]["web_search_requests"].as_u64().unwrap_or(0));
             }
+            raise(&mut self.calls, response["tool_usage"]["web_search"]["num_requests"].as_u64().unwrap_or(0));
             raise(&mut self.calls, list(&response["output"]).filter(|item| is_search_call(item)).count() as u64);
 
             let candidates = list(&response["candidates"]);

@@ -250,8 +250,10 @@ impl BudgetPayer {
             repay(caller, ticket).await.map_err(in_debt)?;
         }
 
+        // The cost of an image is a guess, so it is reserved only as far as it fits.
+        let wanted = Usd::from_micros(most.micros().saturating_add(quote.image_allowance().micros()));
         let (denied, is_behind_older) = match overtake(most) {
-            Ok(overtaking) => match self.acquire_between(least, most).await {
+            Ok(overtaking) => match self.acquire_between(least, wanted).await {
                 Ok(permit) => {
                     if let Some(ticket) = &ticket {
                         repay(caller, ticket).await.map_err(in_debt)?;

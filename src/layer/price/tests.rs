@@ -5,9 +5,10 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 
 use super::details::Details;
-use super::file::{Listing, Prices};
-use super::rates::{Price, Rate};
+use super::file::{Listing, Prices, price_field};
+use super::rates::{Part, Price, Rate};
 use super::reported::Reported;
+use super::tier::Tier;
 use crate::layer::dialect::Bulk;
 use crate::layer::{AnthropicMessages, OpenAiChat, OpenAiEmbeddings, OpenAiResponses, ReadUsage, Report, Tally};
 
@@ -210,4 +211,38 @@ fn a_response_that_is_shortened_keeps_its_searches() {
         searches.billed(true)
     });
     assert_eq!(billed, [400, 2]);
+}
+
+#[test]
+fn a_response_that_is_shortened_keeps_its_tool_usage() {
+    let output = vec![json!({"type": "image_generation_call", "result": "A".repeat(2_000)}); 2_000];
+    let response = json!({"output": output, "tool_usage": {"image_gen": {"output_tokens": 7_000}}});
+    for document in [json!({"response": response}), response] {
+        let mut elider = crate::layer::json_elide::JsonElider::default();
+        elider.push(document.to_string().as_bytes());
+
+        let mut reported = Reported::default();
+        reported.read(elider.text());
+        assert_eq!(Vec::from_iter(reported.tool_uses.iter().map(|used| used.usage.completion)), [7_000]);
+    }
+}
+
+#[test]
+fn any_suffix_of_a_price_field_is_a_tier_unless_it_is_a_condition() {
+    let long = price_field("cache_creation_input_token_cost_above_1hr_above_200k_tokens_warp_speed");
+    assert_eq!(long, Some((Part::CacheWrite1h, 200_000, Tier::named("warp_speed"))));
+    for end in ["s", "_", "_batches", "_cache_hit", "_above_24hr", "_above_many_tokens", "_default", "_auto"] {
+        assert_eq!(price_field(&format!("input_cost_per_token{end}")), None, "{end}");
+    }
+
+    let entry = json!({"input_cost_per_token": 1e-6, "output_cost_per_token": 0, "input_cost_per_token_note": "new"});
+    assert!(price_of(&entry).unwrap().to_string().ends_with("(not applied: input_cost_per_token_note)"));
+}
+
+#[test]
+fn a_tier_is_stored_by_its_name() {
+    for name in ["standard", "flex", "balanced", "priority", "ultrafast", "warp_speed"] {
+        let tier: Tier = serde_json::from_value(name.into()).unwrap();
+        assert_eq!((Some(tier), json!(tier)), (Tier::of(name), json!(name)));
+    }
 }

@@ -15,10 +15,11 @@ use tokio::time::{Instant, Sleep};
 
 use super::background;
 use super::charge::Charge;
+use super::error_body::is_only_error;
 use super::framing::Framing;
 use super::held_slots::{self, HeldSlots};
 use super::memory_limit::Allowance;
-use super::observation::Ending;
+use super::observation::{Ending, Head};
 use super::settle::Settle;
 use super::sse::Events;
 use crate::Slot;
@@ -133,6 +134,10 @@ impl Form {
                 charge.finish(Ending::Complete);
             }
             _ if charge.is_settled() => {}
+            Self::Whole { buffer, failed: false } if buffer.long.is_none() && is_only_error(&buffer.text, dialect) => {
+                charge.observation().head = Head::ServerError;
+                charge.finish(Ending::Failed);
+            }
             Self::Whole { buffer, failed } => {
                 // The usage of a background response is not final while it is running.
                 let is_running = charge.observation().is_in_background() && background::is_running(buffer.text());

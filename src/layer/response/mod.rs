@@ -14,6 +14,7 @@ mod caller_slow_start;
 pub(super) mod charge;
 pub(super) mod charged_window;
 mod choice_usage;
+pub(super) mod error_body;
 pub(super) mod format;
 pub(super) mod framing;
 mod held_slots;

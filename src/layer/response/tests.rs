@@ -107,7 +107,7 @@ async fn run(settings: &str, dialect: &dyn Dialect, reply: Reply, ending: &str) 
     });
     let mut price = Price::default();
     for (part, dollars) in [(Part::Input, 1.0), (Part::CachedInput, 0.1), (Part::Output, 2.0)] {
-        price.set(part, 0, Tier::Standard, Rate::per_million(dollars).unwrap());
+        price.set(part, 0, Tier::STANDARD, Rate::per_million(dollars).unwrap());
     }
     let spend = Spend::new(
         Quote::new(PriceList::only(price), &meter, request, (dialect.path(), &call.body, Bulk::none())).unwrap(),

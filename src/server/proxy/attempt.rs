@@ -51,7 +51,7 @@ pub(super) struct Outgoing<'a> {
     pub(super) prompts: &'a Prompts,
     /// The requested model, or the fallback that is being tried.
     pub(super) model: &'a str,
-    /// Whether another attempt could replace this one, so that a stream's opening events are held back.
+    /// Whether another attempt could replace this one, so that the start of a response is held back.
     pub(super) has_another_attempt: bool,
     pub(super) sender: Sender,
     /// How long the request has been queued so far.
@@ -165,9 +165,9 @@ impl Proxy {
 
         // Read as much of the body as is needed to classify the response.
         let (mut sent, text) = match sent {
-            // A stream may open with an error event. Holding its first events back lets that count as a failure.
+            // A 200 may have only an error. Holding its first bytes back lets that count as a failure.
             Ok(answer)
-                if first_events::is_stream(&answer)
+                if first_events::may_be_error(&answer)
                     && (outgoing.has_another_attempt || first_events::has_delay(&answer)) =>
             {
                 let (answer, text) = Box::pin(first_events::hold(answer, &**outgoing.routed.dialect)).await;

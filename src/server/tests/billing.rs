@@ -178,3 +178,157 @@ async fn a_stream_without_usage_pays_for_the_searches_that_it_showed() {
     TestResponse::of(bench.send(request("POST", "/v1/responses", &[("x-reply", event)], body.to_string())).await).await;
     assert_eq!(bench.spent("a") / 1_000, 1);
 }
+
+impl Bench {
+    /// Sends a request to an [`echoing`] upstream. Returns the status, and the sum that both budgets were charged.
+    async fn billed(&self, path: &str, asked: Value, reply: &str) -> (u16, u64) {
+        let body = with(json!({"model": "m", "input": "a", "max_output_tokens": 10}), asked).to_string();
+        let sent = request("POST", &format!("/v1{path}"), &[AS_ALICE, ("x-reply", reply)], body);
+        let response = TestResponse::of(self.send(sent).await).await;
+        assert_eq!(self.spent("a"), self.spent_by_alice().await);
+        (response.status.as_u16(), self.spent("a"))
+    }
+}
+
+/// Returns a response that has used 7 input tokens and 3 output tokens.
+fn ten_tokens(more: Value) -> Value {
+    with(json!({"usage": {"input_tokens": 7, "output_tokens": 3}}), more)
+}
+
+fn image_tool(model: Option<&str>) -> Value {
+    json!({"tools": [{"type": "image_generation", "model": model}]})
+}
+
+#[tokio::test]
+async fn tokens_beside_the_usage_are_billed_once_at_their_models_price() {
+    let (small, free) = ("upstream_model: small", "price: { input: 0, output: 0 }");
+    let tokens = || json!({"input_tokens": 5, "output_tokens": 100});
+    let used = |name: &str, more| json!({"tool_usage": {name: with(tokens(), more), "idle": {"input_tokens": 0}}});
+    let usage = |more| json!({"usage": with(json!({"input_tokens": 7, "output_tokens": 3}), more)});
+    let step = |more| usage(json!({"iterations": [with(tokens(), more)]}));
+    let (none, image) = (|| json!({}), || used("image_gen", json!({})));
+    let long = json!({"type": "function", "name": "f", "description": "x".repeat(20_000)});
+    let composer = json!({"tools": [long, {"type": "music_generation", "model": "large"}]});
+    let partly_text = json!({"output_tokens_details": {"image_tokens": 10}});
+    let search = json!({"type": "web_search_call"});
+    let searched = json!({"output": [search], "tool_usage": {"web_search": {"num_requests": 2}}});
+
+    for (fields, asked, reply, micros) in [
+        (small, image_tool(Some("sketcher")), image(), 10 + 2_005),
+        (small, image_tool(Some("painter")), used("image_gen", partly_text), 10 + 395),
+        (small, image_tool(None), with(image(), image_tool(Some("sketcher"))), 10 + 2_005),
+        // An unknown image model costs as much as `painter`, and any other as much as `huge`.
+        (small, image_tool(None), image(), 10 + 3_005),
+        (small, image_tool(Some("unknown")), image(), 10 + 3_005),
+        (small, none(), used("music_gen", none()), 10 + 10_500),
+        (small, composer, used("music_gen", none()), 10 + 1_050),
+        (small, none(), used("music_gen", json!({"model": "large"})), 10 + 1_050),
+        (small, none(), step(json!({"type": "critic_message", "model": "large"})), 10 + 1_050),
+        (small, none(), step(json!({"type": "critic_message"})), 10 + 10_500),
+        (free, image_tool(Some("sketcher")), image(), 2_005),
+        (free, image_tool(None), image(), 0),
+        // Nothing is billed twice.
+        (small, image_tool(None), json!({"tool_usage": {"image_gen": {"output_tokens": 0}}}), 10),
+        (small, image_tool(None), used("image_gen", json!({"output_tokens": -1})), 10),
+        (small, image_tool(None), with(image(), usage(json!({"cost": 0.01}))), 10_000),
+        (small, none(), usage(json!({"by_phase": tokens(), "planning_tokens": 2})), 10),
+        (small, none(), step(json!({"type": "message"})), 10),
+        (small, none(), step(json!({"type": "compaction"})), 10 + 105),
+        ("base_model: searcher", json!({"tools": [{"type": "web_search"}]}), searched, 10 + 2_000),
+    ] {
+        let reply = ten_tokens(reply);
+        let event = format!("data: {}", json!({"type": "response.completed", "response": reply}));
+        let bench = echoing(fields).await;
+        assert_eq!(bench.billed("/responses", asked.clone(), &reply.to_string()).await, (200, micros), "{reply}");
+        assert_eq!(bench.billed("/responses", asked, &event).await, (200, 2 * micros), "{event}");
+    }
+}
+
+#[tokio::test]
+async fn an_image_is_assumed_until_its_usage_is_reported() {
+    const ONE_IMAGE: u64 = 8_192 * 20;
+    let asked = || image_tool(Some("sketcher"));
+
+    let shown = json!({"type": "response.image_generation_call.partial_image", "output_index": 0});
+    let text = json!({"type": "response.output_text.delta", "delta": "image_generation_call"});
+    for (event, images) in [(shown, 1), (text, 0)] {
+        let bench = echoing("upstream_model: small").await;
+        let (_, micros) = bench.billed("/responses", asked(), &format!("data: {event}")).await;
+        assert_eq!(micros / ONE_IMAGE, images, "{event}");
+    }
+
+    let bench = echoing("upstream_model: small").await;
+    let created = json!({"id": "r", "background": true, "output": []}).to_string();
+    let (_, micros) = bench.billed("/responses", with(asked(), json!({"background": true})), &created).await;
+    assert_eq!(micros / ONE_IMAGE, 1);
+
+    let ended = ten_tokens(json!({"status": "completed", "tool_usage": {"image_gen": {"output_tokens": 100}}}));
+    let poll = request("GET", "/v1/responses/r", &[AS_ALICE, ("x-reply", &ended.to_string())], "");
+    TestResponse::of(bench.send(poll).await).await;
+    assert_eq!(bench.spent_by_alice().await, 10 + 2_000);
+}
+
+#[tokio::test]
+async fn an_image_is_reserved_as_far_as_it_fits() {
+    let body = with(json!({"model": "m", "input": "a", "max_output_tokens": 10}), image_tool(Some("sketcher")));
+    let event = r#"data: {"type":"response.created"}"#;
+    for (dollars, reserved) in [(1.0, 163_840..200_000), (0.1, 80_000..100_001)] {
+        let bench = echoing("upstream_model: small, reserve: bound").await;
+        bench.give_users(&budget(dollars));
+        let open =
+            bench.send(request("POST", "/v1/responses", &[AS_ALICE, ("x-reply", event)], body.to_string())).await;
+        assert_eq!(open.status(), 200);
+        assert!(reserved.contains(&bench.spent_by_alice().await), "{dollars}");
+    }
+}
+
+#[tokio::test]
+async fn tiers_and_endpoints_are_those_of_the_prices_file() {
+    let (listed, written) = ("base_model: tiered", "base_model: tiered, price: { input: 3, output: 3 }");
+    let tier = |name: &str| json!({"service_tier": name});
+    let none = || json!({});
+    for (fields, path, asked, reply, expected) in [
+        (listed, "/responses", none(), tier("warp-speed"), (200, 14 + 60)),
+        (listed, "/responses", tier("warp_speed"), none(), (200, 14 + 60)),
+        (listed, "/responses", tier("warp_speed"), tier("default"), (200, 20)),
+        (listed, "/responses", none(), tier("unlisted"), (200, 20)),
+        (listed, "/responses", tier("thrifty"), tier("thrifty"), (200, 17)),
+        (listed, "/responses", tier("flex"), none(), (200, 17)),
+        // A request cannot claim a discount that the response does not confirm.
+        (listed, "/responses", tier("thrifty"), none(), (200, 20)),
+        (listed, "/responses", tier("verdicts"), none(), (200, 20)),
+        (listed, "/verdicts", none(), tier("default"), (200, 7)),
+        (listed, "/rulings", none(), none(), (200, 20)),
+        (listed, "/appeals", none(), none(), (400, 0)),
+        (written, "/verdicts", none(), none(), (200, 30)),
+        (written, "/audio/speech", none(), none(), (400, 0)),
+        ("price: { input: 0, output: 0 }", "/appeals", none(), none(), (200, 0)),
+    ] {
+        let billed = echoing(fields).await.billed(path, asked.clone(), &ten_tokens(reply).to_string()).await;
+        assert_eq!(billed, expected, "{fields} {path} {asked}");
+    }
+}
+
+#[tokio::test]
+async fn a_job_that_reports_zeros_costs_as_much_as_one_without_usage() {
+    let bench = echoing("base_model: tiered").await;
+    let (_, unreported) = bench.billed("/rulings", json!({}), "{}").await;
+    let zeros = json!({"status": "pending", "usage": {"input_tokens": 0, "output_tokens": 0}}).to_string();
+    assert!(unreported > 0);
+    assert_eq!(bench.billed("/rulings", json!({}), &zeros).await, (200, 2 * unreported));
+}
+
+#[tokio::test]
+async fn a_200_with_only_an_error_costs_no_dollars() {
+    let error = json!({"error": {"code": 429, "message": "Busy."}});
+    for (path, reply, is_free) in [
+        ("/responses", error.clone(), true),
+        ("/rulings", error.clone(), true),
+        ("/responses", ten_tokens(error.clone()), false),
+        ("/rulings", with(error, json!({"rulings": ["late"]})), false),
+        ("/responses", json!({"error": null, "metadata": {"error": "a"}}), false),
+    ] {
+        let (status, micros) = echoing("base_model: tiered").await.billed(path, json!({}), &reply.to_string()).await;
+        assert_eq!((status, micros == 0), (200, is_free), "{path} {reply}");
+    }
+}

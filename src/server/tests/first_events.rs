@@ -6,7 +6,7 @@ use super::*;
 
 /// Serves `m` from an upstream with this response, and then from the stub.
 async fn failing(status: u16, body: String, fields: &str) -> Bench {
-    let content_type = if status == 200 { "text/event-stream" } else { "application/json" };
+    let content_type = if body.starts_with("data") { "text/event-stream" } else { "application/json" };
     let reply = move || async move { (StatusCode::from_u16(status).unwrap(), [("content-type", content_type)], body) };
     let base = upstream(Router::new().route("/v1/chat/completions", post(reply))).await;
     Bench::of(&format!(
@@ -32,6 +32,27 @@ async fn an_error_event_before_any_output_counts_as_its_status() {
         let response = failing(200, events.clone(), fields).await.chat(streaming(), &[]).await;
         assert_eq!((response.status.as_u16(), response.header("x-quotum-deployment").unwrap()), expected, "{error}");
         assert_eq!(response.text == events, expected == (200, "a"));
+    }
+}
+
+#[tokio::test]
+async fn a_200_with_only_an_error_counts_as_its_status() {
+    let busy = json!({"code": 429, "message": "Busy."});
+    let choices = json!([{"message": {"content": "a"}}]);
+    for (body, fields, expected) in [
+        (json!({"error": busy}), "", (200, "b")),
+        (json!({"error": busy, "trace": "a", "choices": [], "usage": {"total_tokens": 0}}), "", (200, "b")),
+        (json!({"error": {"type": "overloaded_error"}}), "", (529, "a")),
+        (json!({"error": {"code": 502}}), "retries: 1", (200, "b")),
+        (json!({"error": {"code": 400}}), "retries: 1", (200, "a")),
+        (json!({"error": null, "code": 429}), "", (200, "a")),
+        (json!({"error": busy, "choices": choices}), "", (200, "a")),
+        (json!({"error": busy, "usage": {"total_tokens": 9}}), "", (200, "a")),
+        (json!({"error": busy, "padding": "x".repeat(20_000)}), "", (200, "a")),
+    ] {
+        let response = failing(200, body.to_string(), fields).await.chat(hello(), &[]).await;
+        assert_eq!((response.status.as_u16(), response.header("x-quotum-deployment").unwrap()), expected, "{body}");
+        assert_eq!(response.json() == body, expected == (200, "a"));
     }
 }
 
