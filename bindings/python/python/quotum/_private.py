@@ -19,7 +19,7 @@ import re
 import signal
 import sys
 import threading
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, Generic, NamedTuple, TypeVar
 
 import litellm
@@ -70,9 +70,11 @@ __all__ = [
     "partial_usage",
     "picks_by_weight",
     "preferred_id",
+    "provider_arguments",
     "provider_error",
     "provider_response",
     "release_key_slot",
+    "require_hooks",
     "route",
     "router",
     "routers",
@@ -123,6 +125,15 @@ class _Question(Generic[_Result]):
                 "; ".join(errors),
             )
         return self.otherwise(*about)
+
+
+def require_hooks(names: Iterable[str]) -> None:
+    """Raises RuntimeError if LiteLLM lacks one of these hooks. It would never call that hook, and would log nothing."""
+    if missing := [name for name in names if not hasattr(CustomLogger, name)]:
+        raise RuntimeError(
+            f"quotum cannot enforce limits with LiteLLM {importlib.metadata.version('litellm')}, which lacks these hooks: "
+            f"{', '.join(missing)}. Upgrade quotum, or install a version of LiteLLM that it supports."
+        )
 
 
 def _router() -> Any:
@@ -259,19 +270,76 @@ def has_provider_budgets() -> bool:
     return any(getattr(callback, "provider_budget_config", None) for callback in litellm.callbacks)
 
 
-_own_arguments: _Question[Collection[str]] = _Question(
-    "a request to an unknown API also reserves for LiteLLM's own arguments",
-    lambda: ("metadata", "proxy_server_request"),
-    lambda: importlib.import_module("litellm.types.utils").all_litellm_params,
+def _listed_arguments() -> Collection[str]:
+    from litellm.types.router import CredentialLiteLLMParams
+    from litellm.types.utils import all_litellm_params
+
+    return [*all_litellm_params, *CredentialLiteLLMParams.model_fields]
+
+
+_listed_own_arguments: _Question[Collection[str]] = _Question(
+    "a request also reserves tokens for LiteLLM's own arguments",
+    lambda: ("api_base", "metadata", "model_info", "proxy_server_request"),
+    _listed_arguments,
+)
+
+# The arguments that LiteLLM consumes although its lists lack them, at least in some versions.
+_UNLISTED_OWN_ARGUMENTS = (
+    "additional_drop_params", "api_type", "base_url", "cache_control_injection_points", "callbacks", "daily_reset_time",
+    "deployment_id", "disable_fallbacks", "drop_params", "extra_query", "guardrail_config", "include_fallback_errors",
+    "model_group_retry_policy", "organization", "router_settings_override", "rpd", "specific_deployment",
+    "standard_logging_object", "timeout", "token", "tpd", "user_config",
+)  # fmt: skip
+_OWN_PREFIXES = ("_", "litellm_", "user_api_key", "mock_", "aws_", "azure_", "oci_", "vertex_", "watsonx_")
+_OWN_SUFFIXES = (
+    "headers",
+    "credentials",
+    "api_key",
+    "apikey",
+    "_secret",
+    "secret_fields",
+    "password",
+    "_fallbacks",
+    "_callback",
 )
 
 
+@functools.cache
+def _own_arguments() -> frozenset[str]:
+    return frozenset((*_listed_own_arguments(), *_UNLISTED_OWN_ARGUMENTS))
+
+
 def is_own_argument(name: str) -> bool:
-    """Whether an argument of a call is for LiteLLM, and not part of the body that the provider gets."""
-    is_internal = name.startswith(("_", "litellm_", "user_api_key")) or name.endswith(
-        ("headers", "secret_fields", "credentials")
-    )
-    return is_internal or name in _own_arguments()
+    """Whether an argument of a call is for LiteLLM or its connection, and not part of the body that the provider gets."""
+    return name in _own_arguments() or name.startswith(_OWN_PREFIXES) or name.endswith(_OWN_SUFFIXES)
+
+
+def provider_arguments(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns those arguments of a call or a deployment that have a value and are not LiteLLM's own, sorted by name."""
+    # A call has dozens of arguments, and one operation on sets removes most of them.
+    names = sorted(arguments.keys() - _own_arguments())
+    return {name: arguments[name] for name in names if arguments[name] is not None and not is_own_argument(name)}
+
+
+def _require_arguments(*names: str) -> None:
+    if missing := set(names) - set(_listed_arguments()):
+        raise LookupError(f"missing arguments: {', '.join(sorted(missing))}")
+
+
+# Checks that LiteLLM still has the arguments that the hooks read. In a call, a renamed argument looks like an unset one.
+_has_arguments = _Question(
+    "a call may not be matched with its deployment or its reservation, so limits can be exceeded",
+    lambda: None,
+    lambda: _require_arguments(
+        "litellm_call_id",
+        "litellm_logging_obj",
+        "litellm_metadata",
+        "litellm_trace_id",
+        "metadata",
+        "model_info",
+        "proxy_server_request",
+    ),
+)
 
 
 def _falls_back(router_fallbacks: Any, request: Mapping[str, Any]) -> bool:
@@ -869,3 +937,4 @@ def try_all(router: Any) -> None:
     may_serve(router, {"model": model})
     fallback_groups(router, {"model": model}, model)
     _has_notes(router)
+    _has_arguments()

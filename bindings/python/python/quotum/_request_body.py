@@ -1,28 +1,27 @@
-"""The part of a LiteLLM call's arguments that decides how many tokens it may use."""
+"""The body that LiteLLM sends to the provider for a call's arguments. Rust decides what each of its fields costs."""
 
 from __future__ import annotations
 
+import functools
 import marshal
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 import litellm
+import pydantic
 
 from . import _private
 from ._quotum import Body
 
 __all__ = ["Cache", "are_embedders", "fields_of", "of_call", "own_fields", "snapshot_of"]
 
-# The fields of OpenAI's and Anthropic's APIs.
-_FIELDS = (
-    "messages", "prompt", "suffix", "input", "system", "instructions", "tools", "tool_choice", "functions",
-    "response_format", "text", "max_tokens", "max_completion_tokens", "max_output_tokens", "n", "best_of",
-    "thinking", "reasoning", "previous_response_id", "speed", "service_tier", "cache_control",
-)  # fmt: skip
-
 # The arguments with which LiteLLM adds Anthropic's `cache_control` to a call's messages.
 _ADDS_CACHE_MARKERS = ("cache_control_injection_points", "enable_prompt_caching")
-_OWN_FIELDS = frozenset(_FIELDS + _ADDS_CACHE_MARKERS)
+
+# The field that holds the prompt in each API.
+_API_OF_PROMPT = {"messages": "chat", "input": "responses", "prompt": "completions"}
+
+_JSON_TYPES = (str, int, float, list, tuple, dict)
 
 # Where Gemini and Bedrock keep their output settings, and OpenAI's names for those.
 _SETTINGS = ("config", "generationConfig", "generation_config", "inferenceConfig")
@@ -69,28 +68,80 @@ def of_call(model: str, kwargs: Mapping[str, Any], messages: list[Any] | None, e
 def own_fields(deployment: Mapping[str, Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the fields that LiteLLM's router adds to a call from a deployment's parameters, such as `max_tokens`."""
     params = deployment.get("litellm_params") or {}
-    fields = sorted(_OWN_FIELDS.intersection(params))
-    return {field: params[field] for field in fields if params[field] is not None and kwargs.get(field) is None}
+    fields = _private.provider_arguments(params) | {name: params[name] for name in _ADDS_CACHE_MARKERS if params.get(name)}
+    return {name: value for name, value in fields.items() if name != "model" and kwargs.get(name) is None}
 
 
 def fields_of(model: str, kwargs: Mapping[str, Any], messages: list[Any] | None, embeds: bool) -> tuple[str, dict[str, Any]]:
     """Returns the name of a call's API, and the fields of its body. A call of no known API is counted by its size."""
-    body = {field: kwargs[field] for field in _FIELDS if kwargs.get(field) is not None}
-    # Some versions of LiteLLM's router take these out of a call's arguments before they run the filters.
-    sent = _private.client_body(kwargs)
-    body |= {field: sent[field] for field in ("input", "prompt") if field not in body and sent.get(field) is not None}
-    if messages is not None:
+    body = _as_json(_private.provider_arguments(kwargs))
+    if "messages" not in body:
+        body |= _prompt_for_filter(body, _private.client_body(kwargs), messages)
+    elif messages is not None:
         body["messages"] = messages
+
+    # LiteLLM's router adds `stream: false` after the first hook, which would have the body serialized twice.
+    if body.get("stream") is False:
+        del body["stream"]
     if _gets_cache_markers(kwargs):
         body.setdefault("cache_control", {"type": "ephemeral"})
+
     # A call inside a request may carry that request's metadata, and so its route.
     is_inner = "proxy_server_request" not in kwargs and "litellm_trace_id" in kwargs
-    api = "embeddings" if embeds else _api("" if is_inner else _private.route(kwargs), body, kwargs)
+    api = "embeddings" if embeds else _api("" if is_inner else _private.route(kwargs), body)
     if embeds:
         body.setdefault("input", "?")  # The router's filters may not get it.
+
+    if isinstance(body.get("extra_body"), dict):
+        _merge_extra(body, body.pop("extra_body"))
     if api in ("rerank", "other"):
-        body = _everything({**kwargs, **body})
+        body = _of_unknown_api(body)
     return api, dict(sorted({**body, "model": model or "unnamed"}.items()))
+
+
+def _as_json(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the arguments that LiteLLM can send as JSON. Other objects, such as clients and functions, are its own."""
+    body: dict[str, Any] = {}
+    for name, value in arguments.items():
+        if isinstance(value, _JSON_TYPES):
+            body[name] = value
+        elif isinstance(value, Mapping):
+            body[name] = dict(value)
+        elif isinstance(value, type) and issubclass(value, pydantic.BaseModel):
+            body[name] = _schema_of(value)
+    return body
+
+
+@functools.lru_cache(maxsize=256)
+def _schema_of(output: type[pydantic.BaseModel]) -> object:
+    """Returns the format that LiteLLM sends for a class in `response_format` or `text_format`."""
+    try:
+        return {"type": "json_schema", "json_schema": {"name": output.__name__, "schema": output.model_json_schema()}}
+    except pydantic.PydanticUserError:
+        return None  # LiteLLM raises this error itself.
+
+
+def _prompt_for_filter(body: Mapping[str, Any], received: Mapping[str, Any], messages: list[Any] | None) -> dict[str, Any]:
+    """Returns the prompt, which some versions of LiteLLM's router take out of the arguments before they run the filters."""
+    prompt = {name: value for name in ("input", "prompt") if (value := body.get(name, received.get(name))) is not None}
+    # For other APIs than chat, the router passes a copy of the prompt or a placeholder as `messages`.
+    is_chat = messages is not None and (not prompt or "messages" in received)
+    return {"messages": messages} if is_chat else prompt
+
+
+def _merge_extra(body: dict[str, Any], extra: Mapping[Any, Any]) -> None:
+    """Adds the fields of `extra_body`. Only some providers let them replace a call's own, so the larger value counts."""
+    for key, value in extra.items():
+        name = str(key)
+        own = body.get(name)
+        if own is None:
+            body[name] = value
+        elif isinstance(own, int) and isinstance(value, int):
+            body[name] = max(own, value)
+        elif type(own) is type(value):
+            body[name] = max(own, value, key=lambda it: len(repr(it)))
+        else:
+            body[f"extra_body.{name}"] = value
 
 
 def _gets_cache_markers(kwargs: Mapping[str, Any]) -> bool:
@@ -106,23 +157,21 @@ def are_embedders(deployments: Iterable[Mapping[str, Any]]) -> bool:
     )
 
 
-def _api(route: str, body: Mapping[str, Any], kwargs: Mapping[str, Any]) -> str:
+def _api(route: str, body: Mapping[str, Any]) -> str:
     """Returns the API that a call has the shape of. `route` is empty without a proxy."""
-    if "embedding" in route or ("input" in body and "encoding_format" in kwargs):
+    if "embedding" in route or ("input" in body and "encoding_format" in body):
         return "embeddings"
     if route.endswith("/messages"):
         return "messages"
-    if route.endswith("/rerank") or (not route and "documents" in kwargs and not body):
+    if route.endswith("/rerank") or (not route and "documents" in body and body.keys().isdisjoint(_API_OF_PROMPT)):
         return "rerank"
     # On other routes, `messages` may be a placeholder of LiteLLM's router.
     is_known = not route or route.endswith(("/completions", "/responses", "/responses/compact"))
-    shapes = {"messages": "chat", "input": "responses", "prompt": "completions"}
-    return next((api for field, api in shapes.items() if is_known and field in body), "other")
+    return next((api for field, api in _API_OF_PROMPT.items() if is_known and field in body), "other")
 
 
-def _everything(kwargs: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns all arguments that may reach the provider, with their output limits under OpenAI's names."""
-    body = {name: value for name, value in kwargs.items() if not _private.is_own_argument(name)}
+def _of_unknown_api(body: dict[str, Any]) -> dict[str, Any]:
+    """Returns a body with its media marked, and with its output limits under OpenAI's names."""
     # Pass-through routes have the provider's body in one argument.
     for name in ("data", "json"):
         if isinstance(body.get(name), Mapping):

@@ -20,8 +20,8 @@ from ._quotum import Body, Pod
 
 __all__ = ["Group", "Size", "Sizer", "remember_mcp_tools", "rooms", "with_most_room"]
 
-_MAXIMUMS = ("max_tokens", "max_completion_tokens", "max_output_tokens")
-_CHOICES = ("n", "best_of")
+_MAXIMUMS = ("max_tokens", "max_completion_tokens", "max_output_tokens", "n_predict")
+_CHOICES = ("n", "n_cmpl", "best_of")
 
 # For how many seconds, and for how many pairs of a key and its MCP servers, the servers' tools are remembered.
 _MCP_TOOLS_LIFETIME = 60.0
@@ -45,7 +45,7 @@ class Size:
         self._bodies = bodies
         self._body: Body | None = None
         self._snapshot = _request_body.snapshot_of(fields)
-        self.length = len(self._snapshot or repr({**fields, "model": ""}))
+        self.length = _text_length(fields, self._snapshot)
         # Zero if the request has no maximum.
         self.maximum = _largest(fields, _MAXIMUMS) * (_largest(fields, _CHOICES) or 1)
 
@@ -59,6 +59,19 @@ class Size:
         # The arguments of an unknown API include the deployment's address and similar ones, which cost no tokens.
         has_more_text = self.length > reserved.length and self.api not in ("other", "rerank")
         return has_more_text or self.maximum > reserved.maximum
+
+
+def _is_number(value: object) -> bool:
+    """Numbers and booleans, such as `temperature`, add no text to a prompt."""
+    return isinstance(value, (int, float))
+
+
+def _text_length(fields: dict[str, Any], snapshot: bytes | None) -> int:
+    """Returns a length that grows with a request's text, and not with its numbers or its model's name."""
+    numbers = {name: value for name, value in fields.items() if _is_number(value)}
+    if snapshot is None:
+        return len(repr({name: value for name, value in fields.items() if name not in numbers and name != "model"}))
+    return len(snapshot) - len(_request_body.snapshot_of(numbers) or b"")
 
 
 def _largest(fields: Mapping[str, Any], names: Iterable[str]) -> int:
@@ -93,13 +106,14 @@ class Sizer:
         return self._size(own, _known_mcp_tools(self.kwargs) or self.kwargs.get("tools"))
 
     def groups(self, deployments: Mapping[str, Any], are_alike: bool = False) -> list[Group]:
-        """Groups deployments by the parameters that they add to the call. Those that `are_alike` add the same."""
+        """Groups deployments by the text and the maximum that they add to the call. Those that `are_alike` add the same."""
         if are_alike and deployments:
             return [Group(self.at(next(iter(deployments.values()))), dict(deployments))]
 
         groups: dict[str, Group] = {}
         for name, deployment in deployments.items():
-            added = repr(_request_body.own_fields(deployment, self.kwargs))
+            own = _request_body.own_fields(deployment, self.kwargs)
+            added = repr([(field, it) for field, it in own.items() if not _is_number(it) or field in _MAXIMUMS + _CHOICES])
             if added not in groups:
                 groups[added] = Group(self.at(deployment), {})
             groups[added].deployments[name] = deployment

@@ -84,8 +84,8 @@ class Socket:
             if event.get("type") != "response.create":
                 self._other_frames += message["type"] == "websocket.receive"
                 return message
-            nested = event.get("response")
-            request = {"input": "", **event, **(nested if isinstance(nested, dict) else {})}
+            nested = event.pop("response", None)
+            request = {"input": "", **event, **(nested if isinstance(nested, dict) else {}), "type": None}
             if self._reserve is None:
                 self.first = request
                 return message
@@ -126,7 +126,7 @@ def rejection(denied: Denied) -> dict[str, str]:
     return {"type": "websocket.send", "text": json.dumps(event)}
 
 
-def _event(message: Mapping[str, Any]) -> Mapping[str, Any]:
+def _event(message: Mapping[str, Any]) -> dict[str, Any]:
     try:
         event = json.loads(message.get("text") or message.get("bytes") or "{}")
     except (ValueError, RecursionError):

@@ -109,6 +109,7 @@ def settings(provider):
         entry(provider, "long", info=BOUND, group="mixed", order=1, tpd=10_000, max_tokens=16_000),
         entry(provider, "short", info=BOUND, group="mixed", order=2, tpd=10_000, max_tokens=1_000),
         entry(provider, "strict", info=BOUND, max_tokens=16_000),
+        entry(provider, "fields", CLAUDE, info=BOUND),
         entry(provider, "tools", info=BOUND, tpd=60_000),
         entry(provider, "small", info=BOUND, group="tiers", order=1, tpd=3_000),
         entry(provider, "large", info=BOUND, group="tiers", order=2),
@@ -293,6 +294,26 @@ def test_a_keys_bound_includes_what_litellm_adds(rig):
     assert status_of("strict") == 429
     assert status_of("strict", max_tokens=100, tools=MCP) == 429
     assert len(rig.provider.turns["strict"]) == 1
+
+
+SCHEMA = {"type": "object", "description": "word " * 4_000}
+
+
+@pytest.mark.parametrize(
+    ("path", "fields"),
+    [
+        (MESSAGES, {"output_config": {"format": {"type": "json_schema", "schema": SCHEMA}}}),
+        (CHAT, {"prediction": {"type": "content", "content": SCHEMA["description"]}}),
+        (CHAT, {"extra_body": {"response_format": {"type": "json_schema", "json_schema": {"schema": SCHEMA}}}}),
+        (CHAT, {"extra_body": {"max_tokens": 16_000}}),
+    ],
+)
+def test_a_keys_bound_includes_every_field_that_the_provider_gets(rig, path, fields):
+    def status_of(**more):
+        return send(rig, path, "fields", ask(path, max_tokens=100, **more), f"sk-small-{uuid.uuid4().hex}").status_code
+
+    assert status_of(user="someone", metadata={"note": SCHEMA["description"]}) == 200
+    assert status_of(**fields) == 429
 
 
 @pytest.mark.parametrize("path", [CHAT, RESPONSES])
