@@ -16,6 +16,7 @@ from litellm.integrations.custom_logger import CustomLogger
 
 from mock_upstream import MockUpstream, Response
 from quotum import _private
+from quotum.litellm import Callback
 
 
 def router(base: str = "http://127.0.0.1:9", **settings: Any) -> Any:
@@ -118,6 +119,29 @@ def test_a_retry_names_the_deployment_that_failed(monkeypatch):
 
 def test_the_startup_check_finds_every_private_api():
     _private.try_all(router())
+
+
+@pytest.mark.parametrize("name", ["model_info", "litellm_logging_obj", "proxy_server_request"])
+def test_the_startup_check_logs_a_renamed_argument(monkeypatch, caplog, name):
+    names = [one for one in litellm.types.utils.all_litellm_params if one != name]
+    monkeypatch.setattr(litellm.types.utils, "all_litellm_params", names)
+    _private.try_all(router())
+    assert f"missing arguments: {name}" in caplog.text
+    caplog.clear()
+
+
+HOOKS = """
+    async_pre_call_hook async_filter_deployments async_pre_call_check pre_call_check async_pre_call_deployment_hook
+    log_pre_api_call async_post_call_success_deployment_hook async_post_call_failure_deployment_hook
+    async_post_call_failure_hook async_log_success_event async_log_failure_event log_success_event log_failure_event
+"""
+
+
+@pytest.mark.parametrize("hook", HOOKS.split())
+def test_a_missing_hook_stops_the_start(monkeypatch, hook):
+    monkeypatch.delattr(CustomLogger, hook)
+    with pytest.raises(RuntimeError, match=f"lacks these hooks: {hook}\\. Upgrade"):
+        Callback()
 
 
 @pytest.mark.parametrize(

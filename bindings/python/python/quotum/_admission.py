@@ -8,7 +8,6 @@ from collections.abc import Mapping
 from typing import Any
 
 import litellm
-from litellm.integrations.custom_logger import CustomLogger
 
 from . import (
     _caller_limits,
@@ -43,9 +42,6 @@ from ._settlement import PAYING, Attempt
 __all__ = ["Admission", "check_client"]
 
 _log = logging.getLogger("quotum")
-
-# Whether LiteLLM calls us between its pick and the request, when it can still be refused.
-_HAS_LAST_HOOK = hasattr(CustomLogger, "async_pre_call_deployment_hook")
 
 
 class Admission:
@@ -154,8 +150,6 @@ class Admission:
                 _state.rejected.set((denied, model))
             raise refusal(model, denied) from None
         except Exception as error:
-            if not _HAS_LAST_HOOK:
-                self.reject_for_error(model, error)
             if not self._is_passed_on:
                 self._is_passed_on = True
                 _log.warning(

@@ -84,7 +84,12 @@ _CHECKED_LATER = {
 _WITHOUT_A_HOOK = {
     "request_capacity": "a caller's request limits on the token counts of cache-aware routing and cache prediction",
     "charge_skill_hub_publish": "the fixed limit on Skills Hub uploads",
+    "replacement_model_allowed": "a caller's per-model limits on an embedding model that replaces that of the memory routes",
 }
+
+# The fields of a descriptor, and of its `rate_limit`. Any other field may be a limit, or one of these under a new name.
+_DESCRIPTOR_FIELDS = frozenset(("key", "value", "rate_limit"))
+_AMOUNT_FIELDS = frozenset(("requests_per_unit", "tokens_per_unit", "max_parallel_requests", "window_size"))
 
 
 class Counting(NamedTuple):
@@ -184,10 +189,17 @@ class CallerLimits:
                 self._per_pod(what, logging.INFO)
 
     def _limit(self, descriptor: Mapping[str, Any], auth: Any, model: str) -> tuple[Counting, Payer] | None:
-        kind, amounts = str(descriptor["key"]), descriptor.get("rate_limit") or {}
+        amounts = descriptor.get("rate_limit") or {}
+        self._log_unknown(descriptor, _DESCRIPTOR_FIELDS)
+        self._log_unknown(amounts, _AMOUNT_FIELDS)
+        if "key" not in descriptor or "value" not in descriptor:
+            self._per_pod("limits that LiteLLM describes without a kind or a caller")
+            return None
+
+        kind = str(descriptor["key"])
         if amounts.get("max_parallel_requests") is not None and not self._pod.shares_parallel:
             self._per_pod("max_parallel_requests", advice=" Set QUOTUM_PARALLEL=fleet to make it a total for all pods.")
-        elif amounts.get("max_parallel_requests") is not None and kind != "api_key":
+        elif amounts.get("max_parallel_requests") and (kind != "api_key" or not self.parallel_limit(auth)):
             self._per_pod(f"max_parallel_requests of the kind {kind}")
         tpm, rpm = (_callers.amount_of(amounts.get(unit)) for unit in ("tokens_per_unit", "requests_per_unit"))
         if not tpm and not rpm:
@@ -215,6 +227,12 @@ class CallerLimits:
             payer["seconds"] = seconds
         cached = kind == "model_per_team" and _private.counts_cached_tokens(auth, model, values[-1])
         return Counting(one_way or _private.token_rate_limit_type(), cached), payer
+
+    def _log_unknown(self, fields: Mapping[str, Any], known: frozenset[str]) -> None:
+        # The value is left out, because it may be the caller's key.
+        for name in fields.keys() - known:
+            if fields[name]:
+                self._per_pod(f"limits with the unknown field {name}")
 
     def _per_pod(self, what: str, level: int = logging.WARNING, advice: str = "") -> None:
         if what not in self._logged:

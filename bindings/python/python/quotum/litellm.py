@@ -42,7 +42,8 @@ class Callback(CustomLogger):
 
     def __init__(self) -> None:
         super().__init__()
-        # Wrong settings end LiteLLM's start here, with a sentence.
+        # A missing hook and wrong settings end LiteLLM's start here, with a sentence.
+        _private.require_hooks(name for name in vars(Callback) if not name.startswith("_") and name != "async_close_proxy")
         overruns = os.environ.get("QUOTUM_OVERRUNS")
         if overruns and overruns not in ("repay", "prevent"):
             raise ValueError(f"QUOTUM_OVERRUNS: {overruns!r} is not valid. Use `repay` to reserve a request's expected usage in its caller's token limits, or `prevent` to reserve its upper bound.")

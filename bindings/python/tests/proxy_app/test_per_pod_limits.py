@@ -114,11 +114,37 @@ def test_a_ptu_share_is_logged_once(callback, caplog, monkeypatch):
     assert PTU_TEAM_DESCRIPTOR_KEY in what and what in LISTED
 
 
+AMOUNTS = {"requests_per_unit": 5, "tokens_per_unit": 5_000, "max_parallel_requests": 5, "window_size": 30}
+DESCRIPTOR = {"key": "api_key", "value": "secret", "rate_limit": {"requests_per_unit": 5}}
+
+
+@pytest.mark.parametrize("old", [*DESCRIPTOR, *AMOUNTS])
+def test_a_renamed_field_of_a_descriptor_is_logged_once_and_rejects_nothing(callback, caplog, monkeypatch, old):
+    if old in AMOUNTS:
+        descriptor = {**DESCRIPTOR, "rate_limit": {"renamed": AMOUNTS[old]}}
+    else:
+        descriptor = {"renamed" if name == old else name: value for name, value in DESCRIPTOR.items()}
+    monkeypatch.setattr(quotum._private, "caller_limits", lambda *_: asyncio.sleep(0, [descriptor]))
+    ask_three_times(callback)
+    assert logged(caplog).count("limits with the unknown field renamed") == 1 and "limits with the unknown field" in LISTED
+    assert "secret" not in caplog.text
+
+
+def test_a_new_field_leaves_the_known_limits_shared_and_is_logged_only_with_a_value(callback, caplog, monkeypatch):
+    in_a_window_with(10.0)
+    descriptor = {**DESCRIPTOR, "note": None, "rate_limit": {"requests_per_unit": 2, "images": 1, "videos": None}}
+    monkeypatch.setattr(quotum._private, "caller_limits", lambda *_: asyncio.sleep(0, [descriptor]))
+    with pytest.raises(litellm.RateLimitError, match="requests"):
+        ask_three_times(callback)
+    assert [what for what in logged(caplog) if "unknown" in what] == ["limits with the unknown field images"]
+
+
 def test_shared_limits_cause_no_warning_and_those_without_a_hook_are_logged_once(callback, caplog):
     ask_three_times(callback, {"rpm_limit": 100, "tpm_limit": 100_000, "team_id": "red", "team_rpm_limit": 100})
     assert logged(caplog) == []
-    counts, uploads = logged(caplog, logging.INFO)
+    counts, uploads, memory = logged(caplog, logging.INFO)
     assert "cache-aware" in counts and counts in LISTED and "Skills Hub" in uploads and uploads in LISTED
+    assert "memory routes" in memory and memory in LISTED
 
 
 def test_every_check_of_litellms_limiter_is_shared_or_listed():
@@ -132,6 +158,7 @@ def test_every_check_of_litellms_limiter_is_shared_or_listed():
         "project_io_token_rate_limit_descriptors": "batches",
         "charge_skill_hub_publish": "Skills Hub",
         "fallback_target_allowed": "falls back",
+        "replacement_model_allowed": "memory routes",
         "request_capacity": "cache-aware routing",
         # These two only read the counters of limits that the callback shares.
         "raise_if_over_limit_before_body": "",
