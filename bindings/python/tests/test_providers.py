@@ -23,6 +23,7 @@ OTHERS = set(
         "a2a_agent",
         "ai21",
         "aiohttp_openai",
+        "anthropic_google_cloud",
         "anthropic_text",
         "auto_router",
         "aws_polly",
@@ -30,6 +31,7 @@ OTHERS = set(
         "azure_speech",
         "bedrock_mantle",
         "bespoke",
+        "bivia",
         "black_forest_labs",
         "bytez",
         "chatgpt",
@@ -40,6 +42,7 @@ OTHERS = set(
         "datarobot",
         "deepgram",
         "dotprompt",
+        "eevo",
         "elevenlabs",
         "eu_jev",
         "fal_ai",
@@ -66,6 +69,7 @@ OTHERS = set(
         "nvidia_riva",
         "oci",
         "oobabooga",
+        "opencode",
         "opencode_go",
         "opensearch",
         "parallel_ai",
@@ -107,6 +111,10 @@ OTHERS = set(
 # LiteLLM uses the native API of these providers, while quotum uses their OpenAI-compatible API.
 TRANSLATED = {"ollama", "ollama_chat", "gemini", "cohere", "cohere_chat"}
 
+# The addresses to which LiteLLM has moved. quotum keeps the earlier one, because a deployment's default id is derived from its
+# address, and pods with different ids do not share its limits.
+MOVED = {"https://api.studio.nebius.ai/v1": "https://api.tokenfactory.nebius.com/v1"}
+
 
 def rows() -> dict[str, tuple[str, dict[str, str]]]:
     """Returns each provider's base URL and remaining columns."""
@@ -146,5 +154,5 @@ def test_litellm_sends_requests_to_the_url_in_the_table(name: str, monkeypatch: 
         domain = (urlsplit(base).hostname or "").split(".")[-2:-1]
         assert (request.url.host or "").split(".")[-2:-1] == domain
     else:
-        assert url.rsplit("/", 1)[0].removesuffix("/chat") == base
+        assert url.rsplit("/", 1)[0].removesuffix("/chat") == MOVED.get(base, base)
     assert any("the-key" in value for value in request.headers.values())
