@@ -120,6 +120,7 @@ pub fn usage(bytes: &[u8]) {
     abridged.push(second);
     assert!(abridged.text().len() <= bytes.len() + 1);
     assert_eq!(OpenAiChat.report(abridged.text()), OpenAiChat.report(bytes));
+    let has_output = quotum::layer::parts::has_generated_text(bytes);
     let dialects: [&dyn Dialect; 5] =
         [&OpenAiChat, &OpenAiCompletions, &OpenAiEmbeddings, &OpenAiResponses, &AnthropicMessages];
     for dialect in dialects.into_iter().chain(Operation::ALL.iter().map(|it| it as &dyn Dialect)) {
@@ -127,7 +128,7 @@ pub fn usage(bytes: &[u8]) {
         let _ = dialect.text_bytes(bytes);
         for report in [dialect.report(bytes), event.report] {
             let Report::Told(tally) = report else { continue };
-            if let Some(usage) = tally.usage() {
+            for usage in [tally, tally.without_missing(true, has_output)].iter().filter_map(|tally| tally.usage()) {
                 assert!(usage.cached <= usage.prompt && usage.total >= usage.completion);
             }
         }

@@ -119,6 +119,7 @@ pub mod parts {
     pub use super::response::error_body::{MAX_ERROR_BODY, is_only_error};
     pub use super::response::format::{encoding, form, media_type};
     pub use super::response::framing::Framing;
+    pub use super::response::generated::{OUTPUT_FIELDS, has_generated_text};
     pub use super::response::observation::{Ending, Observation};
     pub use super::response::payer::{CallerLabels, Payer};
     pub use super::response::reader::{Reader, Receipt};

@@ -17,7 +17,7 @@
 //! The faults are:
 //!
 //! - error statuses: `400`, `401`, `403`, `404`, `429`, `500`, `503`, `529` and `redirect`
-//! - wrong usage: `no-usage`, `zero-usage`, `negative-usage` and `absurd-usage`
+//! - wrong usage: `no-usage`, `zero-usage`, `low-usage`, `negative-usage` and `absurd-usage`
 //! - malformed responses: `garbage`, `gzip` (a false `Content-Encoding`) and `html` (a wrong `Content-Type`)
 //! - broken streams: `error-event` (ends with an error event), `cut` (disconnects halfway) and `stall` (stops halfway)
 //! - `overloaded`: a stream whose only event is an error

@@ -160,6 +160,8 @@ pub(super) struct StubResponse {
 enum ReportedUsage {
     Accurate,
     Zero,
+    /// One token of each kind, which is plausible but too low.
+    Low,
     Negative,
     Absurd,
 }
@@ -171,6 +173,7 @@ impl StubResponse {
             with_usage: fault != "no-usage",
             usage: match fault {
                 "zero-usage" => ReportedUsage::Zero,
+                "low-usage" => ReportedUsage::Low,
                 "negative-usage" => ReportedUsage::Negative,
                 "absurd-usage" => ReportedUsage::Absurd,
                 _ => ReportedUsage::Accurate,
@@ -270,6 +273,7 @@ impl StubResponse {
         let (prompt, cached, completion): (i64, i64, i64) = match self.usage {
             ReportedUsage::Accurate => (prompt_tokens as i64, cached_tokens as i64, completion_tokens as i64),
             ReportedUsage::Zero => (0, 0, 0),
+            ReportedUsage::Low => (1, 0, 1),
             ReportedUsage::Negative => (-5, 0, -5),
             ReportedUsage::Absurd => (1 << 50, 0, 1 << 50),
         };

@@ -84,7 +84,8 @@ impl ReadUsage for OpenAiResponses {
         let last = matches!(&*sent.kind, "response.completed" | "response.incomplete" | "response.failed");
         let response = sent.response.map(|response| response.get().as_bytes());
         let report = if last { response.map_or(Report::None, Report::in_response) } else { Report::None };
-        let failed = sent.kind == "error" || (sent.kind == "response.failed" && report == Report::None);
+        let is_zero = matches!(report, Report::Told(tally) if tally.usage().is_some_and(|usage| usage.total == 0));
+        let failed = sent.kind == "error" || (sent.kind == "response.failed" && (report == Report::None || is_zero));
 
         // A size of `u64::MAX` marks a response that goes on in the background.
         let starts_in_background = sent.kind == "response.created" && response.is_some_and(is_in_background);

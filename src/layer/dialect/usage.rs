@@ -57,8 +57,12 @@ struct Compaction {
 }
 
 impl Tally {
-    /// Merges a later report into this one. Its numbers replace the earlier ones.
+    /// Merges a later report into this one. Its numbers replace the earlier ones, but a prompt of zero replaces none.
     pub fn then(self, later: Self) -> Self {
+        if later.prompt() == Some(0) && self.prompt().is_some() {
+            return Self { output: later.output.or(self.output), total: later.total.or(self.total), ..self };
+        }
+
         Self {
             input: later.input.or(self.input),
             cache_written: later.cache_written.or(self.cache_written),
@@ -75,9 +79,27 @@ impl Tally {
         Self { output: None, total: None, ..self }
     }
 
-    /// Drops a prompt of zero, which some streams report until they end.
-    pub(in crate::layer) fn without_empty_prompt(self) -> Self {
-        if self.prompt() == Some(0) { Self { input: None, total: None, ..self } } else { self }
+    /// Drops each count of zero for which text was sent or received. Gateways fill in zeros for counts that they lack.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn without_missing(self, has_prompt: bool, has_output: bool) -> Self {
+        let mut kept = self;
+        if has_prompt && self.prompt() == Some(0) {
+            kept.input = None;
+        }
+        if has_output && self.output() == Some(0) {
+            kept.output = None;
+        }
+
+        // The total supplies a missing count only if it exceeds the other one.
+        let lacks_count = (has_prompt && kept.input.is_none()) || (has_output && kept.output.is_none());
+        let known = kept.prompt().unwrap_or(0) + kept.output().unwrap_or(0);
+        Self { total: kept.total.filter(|total| !lacks_count || *total > known), ..kept }
+    }
+
+    /// Returns the tally of these counts.
+    pub(in crate::layer) fn of_counts(prompt: Option<u64>, cached: u64, output: Option<u64>) -> Self {
+        Self { input: prompt, cached: Some(cached), output, ..Self::default() }
     }
 
     /// Returns the tally with an output of zero if none is reported.
@@ -97,6 +119,18 @@ impl Tally {
         self.input.map(|input| input + self.cache_written.unwrap_or(0) + self.cache_read.unwrap_or(0) + compacted)
     }
 
+    /// Returns the output's tokens, if the report has a count of its own for them.
+    #[doc(hidden)]
+    pub fn output(self) -> Option<u64> {
+        self.output.map(|output| output + self.compaction.unwrap_or_default().output)
+    }
+
+    /// Returns the prompt tokens that were read from the cache.
+    #[doc(hidden)]
+    pub fn cached(self) -> u64 {
+        self.cache_use().read.min(self.prompt().unwrap_or(0))
+    }
+
     /// Returns the prompt tokens that were read from the cache, and those that were written to it.
     pub(in crate::layer) fn cache_use(self) -> CacheUse {
         let read = self.cache_read.or(self.cached).unwrap_or(0) + self.compaction.unwrap_or_default().cached;
@@ -106,9 +140,7 @@ impl Tally {
     /// Returns the usage if enough numbers are known. A missing prompt or output count is derived from the total. If
     /// only the total is known, both are set to it.
     pub fn usage(self) -> Option<Usage> {
-        let compaction = self.compaction.unwrap_or_default();
-        let output = self.output.map(|output| output + compaction.output);
-        let (prompt, completion) = match (self.prompt(), output, self.total) {
+        let (prompt, completion) = match (self.prompt(), self.output(), self.total) {
             (Some(prompt), Some(completion), _) => (prompt, completion),
             (Some(prompt), None, Some(total)) => (prompt, total.saturating_sub(prompt)),
             (None, Some(completion), Some(total)) => (total.saturating_sub(completion), completion),
@@ -256,20 +288,21 @@ fn tally(fields: &Fields<'_>) -> Result<Tally, Lie> {
     });
 
     // `prompt_tokens` includes cached tokens and compaction. Some responses repeat those in separate fields, which must
-    // not be added again.
-    let inclusive = number(fields, "prompt_tokens")?;
+    // not be added again. A count of zero includes nothing.
+    let prompt_tokens = number(fields, "prompt_tokens")?;
+    let inclusive = prompt_tokens.filter(|tokens| *tokens > 0);
     let exclusive = number(fields, "input_tokens")?.or(number(fields, "inputTokens")?);
     let gemini =
         sum(fields, &["promptTokenCount", "toolUsePromptTokenCount", "total_input_tokens", "total_tool_use_tokens"])?;
     let beside = |names: &[&str]| if inclusive.is_none() { sum(fields, names) } else { Ok(None) };
 
-    Ok(Tally {
-        input: inclusive.or(exclusive).or(gemini),
+    let tally = Tally {
+        input: inclusive.or(exclusive).or(gemini).or(prompt_tokens),
         cache_written: beside(&["cache_creation_input_tokens", "cacheWriteInputTokens"])?,
         cache_read: beside(&["cache_read_input_tokens", "cacheReadInputTokens"])?,
         cached: cached.or(sum(fields, &["cachedContentTokenCount", "total_cached_tokens"])?),
         output: number(fields, "completion_tokens")?
-            .or(number(fields, "output_tokens")?)
+            .max(number(fields, "output_tokens")?)
             .or(number(fields, "outputTokens")?)
             .or(sum(
                 fields,
@@ -279,7 +312,11 @@ fn tally(fields: &Fields<'_>) -> Result<Tally, Lie> {
             .or(number(fields, "totalTokens")?)
             .or(number(fields, "totalTokenCount")?),
         compaction: if inclusive.is_none() { compaction(fields)? } else { None },
-    })
+    };
+
+    // Some gateways leave cached tokens out of the prompt, so that a wholly cached one has a count of zero.
+    let is_wholly_cached = tally.prompt() == Some(0) && tally.cached.is_some_and(|cached| cached <= MAX_TOKENS);
+    Ok(if is_wholly_cached { Tally { input: tally.cached, ..tally } } else { tally })
 }
 
 #[cfg(test)]
@@ -367,6 +404,36 @@ mod tests {
     }
 
     #[test]
+    fn zero_is_missing_only_if_there_was_text_for_it() {
+        let checked = |text: &str, has_output| match Report::in_response(format!(r#"{{"usage":{text}}}"#).as_bytes()) {
+            Report::Told(tally) => tally.without_missing(true, has_output).usage(),
+            other => panic!("{other:?}"),
+        };
+        for (text, with_output, without) in [
+            (r#"{"prompt_tokens":0,"completion_tokens":0,"total_tokens":0}"#, None, None),
+            (r#"{"prompt_tokens":0,"completion_tokens":4,"total_tokens":4}"#, None, None),
+            (r#"{"prompt_tokens":3,"completion_tokens":0,"total_tokens":3}"#, None, of(3, 0, 3)),
+            (r#"{"promptTokenCount":3,"totalTokenCount":3}"#, None, of(3, 0, 3)),
+            (r#"{"prompt_tokens":0,"completion_tokens":0,"total_tokens":7}"#, of(7, 7, 7), of(7, 0, 7)),
+        ] {
+            assert_eq!((checked(text, true), checked(text, false)), (with_output, without), "{text}");
+        }
+
+        let wholly_cached = cached(of(3, 4, 7), 3);
+        for (text, expected) in [
+            (r#"{"prompt_tokens":3,"completion_tokens":4,"total_tokens":0}"#, of(3, 4, 7)),
+            (r#"{"prompt_tokens":0,"completion_tokens":4,"total_tokens":7}"#, of(3, 4, 7)),
+            (r#"{"prompt_tokens":3,"completion_tokens":0,"total_tokens":7}"#, of(3, 4, 7)),
+            (r#"{"prompt_tokens":0,"completion_tokens":0,"input_tokens":3,"output_tokens":4}"#, of(3, 4, 7)),
+            (r#"{"input_tokens":0,"cache_read_input_tokens":3,"output_tokens":4}"#, wholly_cached),
+            (r#"{"prompt_tokens":0,"cache_read_input_tokens":3,"completion_tokens":4}"#, wholly_cached),
+            (r#"{"input_tokens":0,"input_tokens_details":{"cached_tokens":3},"output_tokens":4}"#, wholly_cached),
+        ] {
+            assert_eq!(checked(text, true), expected, "{text}");
+        }
+    }
+
+    #[test]
     fn implausible_usage_differs_from_missing_usage() {
         let report = |text: &str| Report::in_response(format!(r#"{{"usage":{text}}}"#).as_bytes());
         for lie in [
@@ -398,5 +465,7 @@ mod tests {
         assert_eq!((start.usage(), start.prompt()), (None, Some(103)));
         let end = start.then(tally(r#"{"output_tokens":40}"#));
         assert_eq!(end.usage(), cached(of(103, 40, 143), 100));
+        let filled = start.then(tally(r#"{"input_tokens":0,"cache_read_input_tokens":0,"output_tokens":40}"#));
+        assert_eq!(filled.usage(), end.usage());
     }
 }

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use self::CallerRule::{Bound, PromptBound, Same, Stopped};
+use self::CallerRule::{Bound, MissingPrompt, PromptBound, Same, Stopped};
 use self::Used::{Assumed, Reported};
 use super::caller_slow_start::Seen;
 use super::observation::{Ending, Head, Observation};
@@ -28,6 +28,8 @@ pub(super) struct Reservation<'a> {
     pub(super) claim: Claim,
     /// The deployment's estimate of the prompt, for which `claim` may have the upper bound.
     pub(super) likely_prompt: u64,
+    /// Whether the request has any input.
+    pub(super) has_prompt: bool,
     /// The least that any of the callers' limits has reserved for the prompt.
     pub(super) callers_prompt: Option<u64>,
     /// Whether the callers' histories take the prompt for a cache hit if it is never reported.
@@ -78,6 +80,8 @@ enum CallerRule {
     Same,
     /// The same, but at least the upper bound of the prompt.
     PromptBound,
+    /// The upper bound of the prompt, and this reported output.
+    MissingPrompt(u64),
     /// The request's upper bound. Without `max_tokens`, it includes at least this output.
     Bound(u64),
     /// An estimate of what the upstream generated until it was stopped.
@@ -91,9 +95,8 @@ pub(super) fn amounts(reserved: &Reservation<'_>, seen: &Observation, ending: En
     let stops_upstream = is_stream || (reserved.is_cancellable && seen.head == Head::Pending);
     // The client has left, and this upstream then stops generating even if the response is no stream.
     let is_cancelled = reserved.is_cancellable && ending == Ending::Abandoned && !seen.head.is_failure();
-    // Some streams report a prompt of 0 at first and the real one at the end, which an unfinished one has not reached.
-    let tally = if is_stream && ending != Ending::Complete { seen.tally.without_empty_prompt() } else { seen.tally };
-    let seen = &Observation { tally, ..*seen };
+    // A maximum of 0 marks an API without output, such as embeddings.
+    let seen = &seen.without_missing_counts(reserved.has_prompt, reserved.max_output != Some(0));
 
     let ending = match ending {
         // The upstream stops generating, so this costs the same as a response that broke off.
@@ -112,20 +115,30 @@ pub(super) fn amounts(reserved: &Reservation<'_>, seen: &Observation, ending: En
     let prompt_and_received = Assumed(Claim::prompt_and_output(prompt, received));
     let as_tokens = |bytes: u64| (bytes as f64 * TOKENS_PER_BYTE) as u64;
 
+    // A stream's counts may still grow after its opening report, or if it lacks its last event.
+    let final_prompt = seen.tally.prompt().filter(|_| !is_stream || seen.is_usage_final);
+    let final_output = seen.tally.output().filter(|_| !seen.is_in_background() && (!is_stream || seen.has_last_event));
+
     // The text received is only a lower bound, because it excludes reasoning and text in socket buffers. So without
     // final usage, a caller is charged its upper bound, unless the upstream has been stopped.
     let (outcome, used, rule) = match (ending, seen.tally.usage()) {
         (Ending::Unsent, _) => return None,
         (Ending::Rejected, _) => (Outcome::Failed, Assumed(Claim::tokens(0)), Same),
         (Ending::Complete, Some(usage)) => (Outcome::Reported, Reported(usage), Same),
-        (Ending::Complete, None) if reserved.metering.unreported == Unreported::Counted => {
-            (Outcome::Unreported, prompt_and_received, Same)
-        }
+        // If only one of the prompt and the output is reported, only the other is assumed.
         (Ending::Complete, None) => {
-            let output = as_tokens(seen.text_bytes).min(max_output);
-            (Outcome::Unreported, reserved.at_least(output), Bound(as_tokens(received)))
+            let is_counted = reserved.metering.unreported == Unreported::Counted;
+            let (used, rule) = match final_output {
+                Some(output) => (Assumed(Claim::prompt_and_output(prompt, output)), MissingPrompt(output)),
+                None if is_counted => (prompt_and_received, Same),
+                None => {
+                    let output = as_tokens(seen.text_bytes).min(max_output);
+                    (reserved.with_reserved_output(final_prompt, output), Bound(as_tokens(received)))
+                }
+            };
+            (Outcome::Unreported, used, if is_counted { Same } else { rule })
         }
-        (Ending::Unreadable, _) => (Outcome::Unreported, reserved.at_least(0), Bound(0)),
+        (Ending::Unreadable, _) => (Outcome::Unreported, Assumed(reserved.at_least(0)), Bound(0)),
         // A stream's usage without any output may be its opening report of the prompt, which is not final.
         (Ending::Failed, Some(usage)) if seen.is_usage_final && (usage.completion > 0 || !is_stream) => {
             (Outcome::Reported, Reported(usage), Same)
@@ -135,7 +148,7 @@ pub(super) fn amounts(reserved: &Reservation<'_>, seen: &Observation, ending: En
         // The upstream does not stop, and may generate the maximum output.
         (Ending::Abandoned, _) => {
             let output = max_output.min(LONGEST_OUTPUT.saturating_mul(reserved.choices));
-            (Outcome::Cut, reserved.at_least(output), Bound(0))
+            (Outcome::Cut, Assumed(reserved.at_least(output)), Bound(0))
         }
     };
 
@@ -258,6 +271,13 @@ fn dollars(
             let caller_max = quote.cost(prompt_bound, most);
             Dollars { total: of_tokens(), caller_min, caller_max }
         }
+        MissingPrompt(output) => {
+            // The rest of the report is valid, and may have a cost of its own or the work of other models.
+            let with = |prompt: u64| {
+                quote.cost_of(Usage { prompt, cached: 0, completion: output, total: prompt.saturating_add(output) })
+            };
+            Dollars { total: with(tokens.input), ..for_all(with(prompt_bound)) }
+        }
         Same | PromptBound => for_all(of_tokens()),
     }
 }
@@ -273,9 +293,18 @@ pub(super) fn with_min_tokens(used: Claim, min: u64) -> Claim {
 
 impl Reservation<'_> {
     /// Returns the whole reservation, or its prompt plus `output` if that is more.
-    fn at_least(&self, output: u64) -> Used {
+    fn at_least(&self, output: u64) -> Claim {
         let min = Claim::prompt_and_output(self.claim.amount(Unit::InputTokens), output).with(Unit::Requests, 0);
-        Assumed(self.counting.unweighted(self.claim).zip_with(min, u64::max))
+        self.counting.unweighted(self.claim).zip_with(min, u64::max)
+    }
+
+    /// Like [`Self::at_least`], but a reported prompt replaces the reserved one.
+    fn with_reserved_output(&self, prompt: Option<u64>, output: u64) -> Used {
+        let claim = self.at_least(output);
+        let Some(prompt) = prompt else { return Assumed(claim) };
+
+        let beside_prompt = claim.amount(Unit::Tokens).saturating_sub(claim.amount(Unit::InputTokens));
+        Assumed(claim.with(Unit::InputTokens, prompt).with(Unit::Tokens, beside_prompt.saturating_add(prompt)))
     }
 
     /// Returns the rule for a response that has been stopped, or `None` if it costs its bound. `assumed_prompt` is the
@@ -330,6 +359,7 @@ impl Reservation<'_> {
                 Claim::prompt_and_output(self.discounted_prompt(seen).unwrap_or(prompt), output)
             }
             PromptBound => used.zip_with(Claim::prompt_and_output(prompt, 0), u64::max),
+            MissingPrompt(output) => Claim::prompt_and_output(prompt, output),
             Bound(output) => {
                 let output = self.demand.output().max(if is_capped { 0 } else { output });
                 // The reservation may have shrunk to the discounted prompt, and the charge must not exceed it.

@@ -8,6 +8,7 @@ use tokio::time::Instant;
 
 use super::amounts::{unseen_output, with_min_tokens};
 use super::charged_window::ChargedWindow;
+use super::generated::has_generated_text;
 use super::settlement::{Cost, Outcome, Settlement, TokenCounts};
 use crate::layer::dialect::{Report, Usage};
 use crate::layer::estimate::meter::Metering;
@@ -110,6 +111,18 @@ impl Background {
         is_running(json)
     }
 
+    /// Returns the usage of a polled response. A count that is missing keeps its bound.
+    fn usage(&self, json: &[u8], report: Report) -> Option<Usage> {
+        let Report::Told(tally) = report else { return None };
+        let tally = tally.without_missing(true, has_generated_text(json));
+
+        let [input, output] = [Unit::InputTokens, Unit::OutputTokens].map(|unit| self.caller.charged.amount(unit));
+        let prompt = tally.prompt().unwrap_or(self.quote.as_ref().map_or(input, |quote| quote.prompt));
+        let completion = tally.output().unwrap_or(self.quote.as_ref().map_or(output, Quote::longest_output));
+        let assumed = Usage { prompt, cached: tally.cached(), completion, total: prompt.saturating_add(completion) };
+        Some(tally.usage().unwrap_or(assumed))
+    }
+
     /// Replaces the bound with the cost of a response that has this [`Background::outcome`].
     pub fn correct(&mut self, outcome: Outcome, json: &[u8], report: Report) {
         if let Some(quote) = &mut self.quote {
@@ -121,7 +134,7 @@ impl Background {
         let before = self.settlement;
         let bound = before.cost.unwrap_or_default().total;
         let mut caller = self.caller.charged;
-        let usage = if let Report::Told(tally) = report { tally.usage() } else { None };
+        let usage = self.usage(json, report);
         let (total, tokens) = match (outcome, usage, quote) {
             (Outcome::Reported, Some(usage), _) => {
                 let Usage { prompt: input, cached: cached_input, completion: output, .. } = usage;

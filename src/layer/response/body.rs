@@ -17,6 +17,7 @@ use super::background;
 use super::charge::Charge;
 use super::error_body::is_only_error;
 use super::framing::Framing;
+use super::generated::has_generated_text;
 use super::held_slots::{self, HeldSlots};
 use super::memory_limit::Allowance;
 use super::observation::{Ending, Head};
@@ -96,6 +97,11 @@ impl BodyBuffer {
         // A shortened body has lost its long strings, so only its full length is a bound.
         if self.long.is_some() { kept.max(self.bytes) } else { kept }
     }
+
+    /// Returns whether the body has generated text. A shortened one may have lost it.
+    fn has_generated_text(&self) -> bool {
+        self.bytes > MAX_BUFFERED as u64 || has_generated_text(self.text())
+    }
 }
 
 impl Form {
@@ -147,8 +153,10 @@ impl Form {
                 let seen = charge.observation();
                 seen.received(0, report);
                 // Without reported usage, the charge depends on the amount of text.
-                if !*failed && seen.tally.usage().is_none() {
-                    seen.received(buffer.text_bytes(dialect), Report::None);
+                if !*failed && seen.tally.without_missing(true, true).usage().is_none() {
+                    let text_bytes = buffer.text_bytes(dialect);
+                    seen.has_output = text_bytes > 0 && buffer.has_generated_text();
+                    seen.received(text_bytes, Report::None);
                 }
 
                 charge.read_background_id(buffer.text());

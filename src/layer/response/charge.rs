@@ -479,6 +479,7 @@ impl Open {
         Reservation {
             claim: self.with_reported_files(seen),
             likely_prompt: self.parts.total().max(self.meter.learned_prompt(&self.sizes).unwrap_or(0)),
+            has_prompt: self.prompt_bound > 0,
             callers_prompt: self.callers.iter().map(|caller| caller.claim().amount(Unit::InputTokens)).min(),
             // A prompt of 0 counts as unreported, because some streams report that at first.
             may_assume_hit: seen.tally.prompt().unwrap_or(0) == 0 && self.may_assume_hit(),

@@ -17,6 +17,7 @@ mod choice_usage;
 pub(super) mod error_body;
 pub(super) mod format;
 pub(super) mod framing;
+pub(super) mod generated;
 mod held_slots;
 pub(super) mod late_usage;
 pub(super) mod memory_limit;

@@ -59,8 +59,11 @@ pub struct Observation {
     pub(super) is_implausible: bool,
     /// Whether the usage was reported after the last text. Usage in an event with text is a running count.
     pub(super) is_usage_final: bool,
-    /// Whether a stream has had generated text, an error event, and an event at which clients stop reading.
+    /// Whether the counts that are missing have been dropped already, so that each remaining zero is exact.
+    is_checked: bool,
+    /// Whether there has been generated text. A response that is no stream is searched only if its usage is incomplete.
     pub(super) has_output: bool,
+    /// Whether a stream has had an error event, and an event at which clients stop reading.
     pub(super) has_error: bool,
     pub(super) has_last_event: bool,
     #[serde(skip)]
@@ -74,6 +77,27 @@ impl Observation {
         let mut seen = Self { head: Head::Stream, ..Self::default() };
         seen.received(text_bytes, prompt.map_or(Report::None, |prompt| Report::of_counts(prompt, 0)));
         Self { is_usage_final: false, ..seen }
+    }
+
+    /// Returns a complete response that other software has read. Its counts have passed [`Tally::without_missing`].
+    #[doc(hidden)]
+    pub fn of_checked_counts(prompt: Option<u64>, cached: u64, output: Option<u64>, text_bytes: u64) -> Self {
+        Self { tally: Tally::of_counts(prompt, cached, output), text_bytes, is_checked: true, ..Self::default() }
+    }
+
+    /// Records a usage report whose counts have passed [`Tally::without_missing`].
+    #[doc(hidden)]
+    pub fn received_checked(&mut self, report: Report) {
+        self.received(0, report);
+        self.is_checked = true;
+    }
+
+    /// Returns the observation without the zeros that stand for missing counts. Some APIs have no output to count.
+    pub(super) fn without_missing_counts(self, has_prompt: bool, counts_output: bool) -> Self {
+        if self.is_checked {
+            return self;
+        }
+        Self { tally: self.tally.without_missing(has_prompt, counts_output && self.has_output), ..self }
     }
 
     /// Records the response's status, or `None` if the attempt failed without a response.

@@ -25,6 +25,16 @@ const IMPLAUSIBLE: &str = r#"{"choices":[],"usage":{"prompt_tokens":70,"completi
 const ERROR: &str = r#"{"error":{"message":"no"}}"#;
 const START: &str = r#"{"type":"message_start","message":{"usage":{"input_tokens":20,"cache_read_input_tokens":50,"output_tokens":1}}}"#;
 const QUEUED: &str = r#"{"object":"response","status":"queued","background":true,"output":[],"usage":null}"#;
+const ZERO_USAGE: &str = r#"{"choices":[{"text":"0123456789"}],"usage":{"prompt_tokens":0,"completion_tokens":0}}"#;
+const ZERO_PROMPT: &str = r#"{"choices":[{"text":"0123456789"}],"usage":{"prompt_tokens":0,"completion_tokens":40}}"#;
+const ZERO_OUTPUT: &str = r#"{"choices":[{"text":"0123456789"}],"usage":{"prompt_tokens":70,"completion_tokens":0}}"#;
+const EMPTY: &str =
+    r#"{"choices":[{"message":{"role":"assistant","content":""}}],"usage":{"prompt_tokens":70,"completion_tokens":0}}"#;
+const CACHED: &str =
+    r#"{"content":[{"text":"abc"}],"usage":{"input_tokens":0,"cache_read_input_tokens":70,"output_tokens":40}}"#;
+const ROLE: &str = r#"{"choices":[{"delta":{"role":"assistant","content":""}}]}"#;
+const NO_OUTPUT: &str = r#"{"choices":[],"usage":{"prompt_tokens":70,"completion_tokens":0}}"#;
+const FAILED_ZERO: &str = r#"{"type":"response.failed","response":{"usage":{"input_tokens":0,"output_tokens":0}}}"#;
 
 #[derive(Clone, Copy)]
 enum Reply {
@@ -35,7 +45,7 @@ enum Reply {
     Events(&'static [&'static str]),
 }
 
-const REPLIES: [(&str, &dyn Dialect, Reply); 25] = [
+const REPLIES: [(&str, &dyn Dialect, Reply); 33] = [
     ("not sent", &OpenAiChat, Unsent),
     ("no response", &OpenAiChat, Nothing),
     ("usage", &OpenAiChat, Body(200, "identity", USAGE)),
@@ -61,6 +71,14 @@ const REPLIES: [(&str, &dyn Dialect, Reply); 25] = [
     ("stream with zero usage", &OpenAiChat, Events(&[RUNNING_ZERO])),
     ("stream with zero prompt", &AnthropicMessages, Events(&[START_ZERO])),
     ("stream with error", &OpenAiChat, Events(&[ERROR])),
+    ("zero usage", &OpenAiChat, Body(200, "identity", ZERO_USAGE)),
+    ("zero prompt", &OpenAiChat, Body(200, "identity", ZERO_PROMPT)),
+    ("zero output", &OpenAiChat, Body(200, "identity", ZERO_OUTPUT)),
+    ("empty answer", &OpenAiChat, Body(200, "identity", EMPTY)),
+    ("wholly cached", &AnthropicMessages, Body(200, "identity", CACHED)),
+    ("stream with zero output", &OpenAiChat, Events(&[TEXT, NO_OUTPUT])),
+    ("empty stream", &OpenAiChat, Events(&[ROLE, NO_OUTPUT])),
+    ("failure with zero usage", &OpenAiResponses, Events(&[FAILED_ZERO])),
 ];
 
 /// The columns of the table. Those that name a provider use its profile.

@@ -344,8 +344,8 @@ async fn bodies_over_the_memory_budget_are_rejected_until_it_frees_up() {
     assert_eq!((refused.status, refused.header("retry-after")), (StatusCode::SERVICE_UNAVAILABLE, Some("1")));
     assert_eq!(refused.error()["code"], "too_many_bodies");
     drop(first);
-    while bench.chat(body.clone(), &[("x-stub-fault", "zero-usage")]).await.status != StatusCode::OK {
+    while bench.chat(body.clone(), &[("x-stub-fault", "low-usage")]).await.status != StatusCode::OK {
         tokio::task::yield_now().await;
     }
-    assert_eq!(bench.tokens(), 0);
+    assert_eq!(bench.tokens(), 2);
 }

@@ -135,7 +135,7 @@ async fn exhausted_limit_returns_retry_after() {
 async fn request_limit_error_has_type_requests() {
     let bench = Bench::new().await;
     for _ in 0..10 {
-        assert_eq!(bench.chat(hello(), &[("x-stub-fault", "zero-usage")]).await.status, StatusCode::OK);
+        assert_eq!(bench.chat(hello(), &[("x-stub-fault", "low-usage")]).await.status, StatusCode::OK);
     }
     let response = bench.chat(hello(), &[]).await;
     assert_eq!(response.status, StatusCode::TOO_MANY_REQUESTS);

@@ -39,7 +39,7 @@ pub(super) fn dead_upstream() -> String {
 async fn deployments_are_used_round_robin() {
     let bench = Bench::with(Extra { more: &more(&["", ""]), ..Extra::default() }).await;
     for _ in 0..6 {
-        assert_eq!(bench.chat(hello(), &[("x-stub-fault", "zero-usage")]).await.status, StatusCode::OK);
+        assert_eq!(bench.chat(hello(), &[("x-stub-fault", "low-usage")]).await.status, StatusCode::OK);
     }
     assert_eq!(["a", "b", "c"].map(|id| bench.requests_of(id)), [2, 2, 2]);
 }
@@ -139,7 +139,7 @@ async fn lower_order_is_exhausted_before_a_higher_one_is_used() {
     let bench = Bench::with(Extra { deployment: "order: 7", more: &more, ..Extra::default() }).await;
     let mut used = Vec::new();
     for _ in 0..7 {
-        assert_eq!(bench.chat(hello(), &[("x-stub-fault", "zero-usage")]).await.status, StatusCode::OK);
+        assert_eq!(bench.chat(hello(), &[("x-stub-fault", "low-usage")]).await.status, StatusCode::OK);
         used.push(["b", "c", "a"].map(|id| bench.requests_of(id)));
     }
     assert_eq!(used[1], [2, 0, 0]);
@@ -155,7 +155,7 @@ async fn traffic_is_split_by_weight_or_else_by_limit() {
         let more = [with_requests("b", 1_000, fields[0]), with_requests("c", 250, fields[1])].concat();
         let bench = Bench::with(Extra { deployment: "order: 2", more: &more, ..Extra::default() }).await;
         for _ in 0..20 {
-            assert_eq!(bench.chat(hello(), &[("x-stub-fault", "zero-usage")]).await.status, StatusCode::OK);
+            assert_eq!(bench.chat(hello(), &[("x-stub-fault", "low-usage")]).await.status, StatusCode::OK);
         }
         ["b", "c"].map(|id| bench.requests_of(id))
     };

@@ -66,11 +66,11 @@ async fn response_without_usage_is_counted_with_unreported_counted() {
 }
 
 #[tokio::test]
-async fn zero_usage_refunds_all_tokens() {
+async fn zero_usage_beside_text_keeps_the_reservation() {
     for body in [hello(), streaming()] {
         let bench = Bench::new().await;
         bench.chat(body, &[("x-stub-fault", "zero-usage")]).await;
-        assert_eq!((bench.tokens(), bench.requests()), (0, 1));
+        assert_eq!((bench.tokens(), bench.requests()), (PROMPT + 100, 1));
     }
 }
 

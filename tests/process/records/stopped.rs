@@ -78,7 +78,7 @@ fn a_finished_stream_that_stays_open_is_charged_the_usage_that_it_has_shown() {
 fn the_usage_of_a_background_interactions_step_is_not_final() {
     let pods = with_upstream("");
     let [client, mut served] = connect(&pods, "/v1/interactions", r#""stream": true, "background": true"#);
-    let usage = |output| json!({"total_input_tokens": 0, "total_output_tokens": output});
+    let usage = |output| json!({"total_input_tokens": 100, "total_output_tokens": output});
     let created = json!({"event_type": "interaction.created", "interaction": {"id": "a", "status": "in_progress"}});
     let text = json!({"event_type": "step.delta", "delta": {"text": "A plan."}});
     let step = json!({"event_type": "step.stop", "usage": usage(1)});
@@ -91,5 +91,5 @@ fn the_usage_of_a_background_interactions_step_is_not_final() {
         read_until(&poll, "GET");
         write!(poll, "HTTP/1.1 200 OK\r\n\r\n{}", json!({"status": "completed", "usage": usage(500)})).unwrap();
     });
-    assert_eq!(records_in(&fleet.folder, "records.jsonl", 1)[0]["cost_usd"], "0.005000");
+    assert_eq!(records_in(&fleet.folder, "records.jsonl", 1)[0]["cost_usd"], "0.005100");
 }

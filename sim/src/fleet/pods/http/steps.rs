@@ -42,7 +42,7 @@ impl World {
             () if stalls && stream => "stall",
             () if hangs => "hang",
             () if request.end == End::Unsettled => "no-usage",
-            () if canary == Some(Canary::UsageForgotten) => "zero-usage",
+            () if canary == Some(Canary::UsageForgotten) => "low-usage",
             () => "",
         };
         let hold = std::time::Duration::from_micros(request.hold);
@@ -64,7 +64,7 @@ impl World {
             r#"{{"model":"m","messages":[{{"role":"user","content":"{prompt}"}}],"max_tokens":{},"stream":{stream}}}"#,
             request.reserved_output.max(1)
         );
-        let regular = ["", "zero-usage"].contains(&fault) && hangs_up.is_none();
+        let regular = ["", "low-usage"].contains(&fault) && hangs_up.is_none();
         web.oracle
             .in_flight
             .insert(request.number, Sent { request: *request, at, replica, ends_normally: regular, stream });
