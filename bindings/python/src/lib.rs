@@ -36,6 +36,7 @@ fn _quotum(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<permit::Permit>()?;
     module.add_class::<pod::python::Pod>()?;
     module.add_class::<pod::body::Body>()?;
+    module.add_class::<pod::answer::Answer>()?;
     module.add_class::<pod::stream::StreamTally>()?;
     module.add_class::<quota::Quota>()?;
     module.add_class::<quota::Standing>()?;

@@ -70,7 +70,7 @@ def test_a_repeated_request_parses_no_limits_and_calls_the_pod_as_often_for_50_d
             assert asyncio.run(request(callback, router)) < 1_000 * count
         calls.append(+callback.pod.calls)
 
-    assert calls == [{"reserve": 1, "used": 1, "remaining": 1}] * 2
+    assert calls == [{"reserve": 1, "answered": 1, "remaining": 1}] * 2
 
 
 def test_a_limit_that_is_edited_in_place_applies_to_the_next_request(start):

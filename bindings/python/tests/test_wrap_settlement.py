@@ -9,6 +9,7 @@ import urllib.request
 import uuid
 from pathlib import Path
 
+import anthropic
 import httpx2
 import openai
 import pytest
@@ -29,12 +30,18 @@ def response_of(case, request):
     return f"{head}content-length: {len(body) + ('end' in case)}\r\n\r\n".encode() + body
 
 
+def request_of(case):
+    stream, most = case.get("stream", False), case.get("max_tokens", 100)
+    if case.get("api") == "responses":
+        return {"input": "0123456789", "stream": stream, "max_output_tokens": most}
+    return {"messages": [{"role": "user", "content": "0123456789"}], "stream": stream, "max_tokens": most}
+
+
 async def send(client, case):
     """Returns the status that the client got, or None if the connection failed."""
-    request = {"model": "m", "messages": [{"role": "user", "content": "0123456789"}], "stream": case.get("stream", False)}
-    create = client.chat.completions.with_streaming_response.create
+    api = getattr(client, case["api"]) if "api" in case else client.chat.completions
     try:
-        async with create(**request, max_tokens=case.get("max_tokens", 100)) as response:
+        async with api.with_streaming_response.create(model="m", **request_of(case)) as response:
             async for _ in response.iter_bytes():
                 if case.get("end") == "abandoned":
                     break
@@ -63,7 +70,8 @@ async def play(limiter, case):
         port.bind(("127.0.0.1", 0))
         if case.get("end") != "refused":
             stack.callback((await asyncio.start_server(respond, sock=port)).close)
-        client = openai.AsyncOpenAI(base_url=f"http://127.0.0.1:{port.getsockname()[1]}", api_key="test", max_retries=0)
+        sdk = anthropic.AsyncAnthropic if case.get("api") == "messages" else openai.AsyncOpenAI
+        client = sdk(base_url=f"http://127.0.0.1:{port.getsockname()[1]}", api_key="test", max_retries=0)
         sending = asyncio.create_task(send(await stack.enter_async_context(limiter.wrap(client)), case))
         await asyncio.wait([sending])
         return None if sending.cancelled() else sending.result()
@@ -97,4 +105,4 @@ def test_wrap_charges_as_the_table_says(case, monkeypatch, capfd, tmp_path):
         if "tokens" in case:
             assert (standings()["tokens"].used, standings()["requests"].used) == (case["tokens"], case.get("end") != "refused")
         assert ("quotum_unreported_total{" in until(metrics)) == case.get("unreported", False)
-        assert ("usage_unreported" in capfd.readouterr().err) == case.get("unreported", False)
+        assert ("usage_unreported" in capfd.readouterr().err) == case.get("logged", case.get("unreported", False))

@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 
 use super::*;
 use crate::Quota;
-use crate::layer::{LimitLayer, NotSent, OpenAiChat};
+use crate::layer::{AnthropicMessages, LimitLayer, NotSent, OpenAiChat, OpenAiResponses};
 
 struct SettableClock(Arc<AtomicU64>);
 
@@ -50,7 +50,7 @@ async fn respond(listener: TcpListener, case: Value, mut body: Vec<u8>, arrived:
 }
 
 /// Returns a proxy that is built on the layer, and uses the limiter and the metrics of `bench`.
-fn layered(bench: &Bench) -> Router {
+fn layered(bench: &Bench, case: &Value) -> Router {
     let (client, upstream) = (hyper_util::client::legacy::Client::builder(TokioExecutor::new()), bench.stub.clone());
     let forward = move |mut request: Request<Body>| async move {
         *request.uri_mut() = upstream.parse().unwrap();
@@ -60,11 +60,16 @@ fn layered(bench: &Bench) -> Router {
             Err(_) => StatusCode::BAD_GATEWAY.into_response(),
         }
     };
-    let limit = LimitLayer::new(OpenAiChat, bench.limiter.handle("a").unwrap());
+    let handle = bench.limiter.handle("a").unwrap();
+    let limit = match case["api"].as_str() {
+        Some("messages") => LimitLayer::new(AnthropicMessages, handle),
+        Some("responses") => LimitLayer::new(OpenAiResponses, handle),
+        _ => LimitLayer::new(OpenAiChat, handle),
+    };
     Router::new().fallback(forward).layer(limit.in_pod(bench.telemetry.clone(), Arc::default(), Arc::default()))
 }
 
-async fn run(case: &Value, body: &str, host: fn(&Bench) -> Router) {
+async fn run(case: &Value, body: &str, host: fn(&Bench, &Value) -> Router) {
     let (socket, (arrival, arrived)) = (TcpSocket::new_v4().unwrap(), oneshot::channel());
     socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
     let upstream = format!("http://{}", socket.local_addr().unwrap());
@@ -76,7 +81,7 @@ async fn run(case: &Value, body: &str, host: fn(&Bench) -> Router) {
     let config = json!({"deployments": [{"id": "a", "model": "m", "upstream": "STUB/v1", "limits": limits}]});
     let now = Arc::new(AtomicU64::new(FixedClock.now().unix_ms()));
     let bench = Bench::with_clock(upstream, &config.to_string(), Extra::default(), SettableClock(now.clone()));
-    let router = host(&bench);
+    let router = host(&bench, case);
     if let Some(limit) = case["limits"][1].as_u64() {
         bench.limiter.reconfigure(Limiter::builder().deployment("a", [Quota::tokens(limit).per_minute()])).unwrap();
         now.fetch_add(if case["in_force"] == true { 120_000 } else { 0 }, Ordering::Relaxed);
@@ -84,7 +89,17 @@ async fn run(case: &Value, body: &str, host: fn(&Bench) -> Router) {
 
     let mut request = if case["stream"] == true { streaming() } else { hello() };
     request["max_tokens"] = case["max_tokens"].as_u64().unwrap_or(100).into();
-    let response = router.oneshot(chat(request, &[("accept-encoding", "gzip")]));
+    if case["api"] == "responses" {
+        let max = &request["max_tokens"];
+        request =
+            json!({"model": "m", "input": "0123456789", "max_output_tokens": max, "stream": case["stream"] == true});
+    }
+    let mut request = chat(request, &[("accept-encoding", "gzip")]);
+    if let Some(api) = case["api"].as_str() {
+        *request.uri_mut() = format!("/v1/{api}").parse().unwrap();
+    }
+
+    let response = router.oneshot(request);
     match case["end"].as_str() {
         Some("abandoned") if case.get("status").is_none() => tokio::select! {
             _ = response => panic!("the upstream sends nothing"),
@@ -103,7 +118,7 @@ async fn run(case: &Value, body: &str, host: fn(&Bench) -> Router) {
     assert_eq!(bench.metrics().await.contains("quotum_unreported_total{"), case["unreported"] == true, "{case}");
 }
 
-async fn run_all(host: fn(&Bench) -> Router) {
+async fn run_all(host: fn(&Bench, &Value) -> Router) {
     let table: Value = serde_json::from_str(include_str!("../../../tests/settlement/cases.json")).unwrap();
     for case in table["cases"].as_array().unwrap() {
         run(case, case["body"].as_str().map_or("", |name| table["bodies"][name].as_str().unwrap()), host).await;
@@ -112,7 +127,7 @@ async fn run_all(host: fn(&Bench) -> Router) {
 
 #[tokio::test]
 async fn proxy_charges_as_the_table_says() {
-    run_all(|bench| bench.router.clone()).await;
+    run_all(|bench, _| bench.router.clone()).await;
 }
 
 #[tokio::test]

@@ -50,24 +50,21 @@ class Endings:
         _calls.end(has_failed=False)
         _in_flight.finish(request_data, response)
         try:
-            usage = (
-                _settlement.usage_of_first_round(request_data)
-                if has_further_rounds
-                else _settlement.usage_of_response(response)
-            )
-            tokens = _unreserved.tokens_of(usage)
+            answer = _settlement.answer_of_response(request_data, response, has_further_rounds)
             if attempt is not None and _private.is_from_cache(response):
                 self.pod.ended(attempt.number, "unsent")
             elif attempt is not None:
                 self.tell(attempt, response)
-                if _settlement.settle_deployment(self.pod, attempt.number, tokens):
-                    _private.carry(request_data, _settlement.SETTLED, attempt.number)
+                if answer is not None:
+                    self.pod.answered(attempt.number, answer)
+                    _private.carry(request_data, _settlement.SETTLED, answer.tokens and (attempt.number, answer.tokens))
             if payment is not None and not runs_model:
                 _caller_limits.end(self.pod, payment.held, "rejected")  # A stored response repeats its earlier usage.
-            elif payment is not None and _settlement.settle_callers(self.pod, payment.held, tokens):
+            elif payment is not None and payment.held and answer is not None:
+                _settlement.settle_callers(self.pod, payment.held, answer)
                 payment.is_used = True
-            elif payer_of_round is not None and not _private.is_from_cache(response) and tokens:
-                payer_of_round.charge_round(tokens)
+            elif payer_of_round is not None and not _private.is_from_cache(response) and answer is not None:
+                payer_of_round.charge_round(_settlement.known_tokens(answer))
                 # The round's own success event, if it has one, must not charge the caller again.
                 _private.carry(request_data, PAYING, _private.carried(_private.log_entry(request_data), PAYING) or ())
         except Exception:
@@ -214,9 +211,7 @@ class Endings:
                         logged.get("call_type"),
                         name,
                     )
-            tokens = _unreserved.tokens_of(_settlement.usage_of_event(kwargs, response_obj))
-            _settlement.settle_logged_deployment(self.pod, kwargs, response_obj, tokens)
-            _settlement.settle_logged_callers(self.pod, kwargs, response_obj, tokens)
+            tokens = _settlement.settle_logged(self.pod, kwargs, response_obj)
             self._reporter.served(self._name_in_event(kwargs), kwargs, tokens)
         except Exception:
             _log.exception("Cannot read the token usage of a response. Its full reservation stays charged.")

@@ -86,7 +86,8 @@ __all__ = [
     "sums_rounds",
     "token_rate_limit_type",
     "try_all",
-    "watch_rounds",
+    "watch_checks",
+    "watch_ends",
     "watch_streams",
 ]
 
@@ -791,9 +792,14 @@ def watch_streams(api: str, ways: Sequence[Callable[[Any], None]], find_attempt:
     _Question(f"a failed stream of {api} may keep its whole reservation", lambda _: None, *ways)(find_attempt)
 
 
-def watch_rounds(way: Callable[[], None]) -> None:
+def watch_ends(way: Callable[[], None]) -> None:
     """Wraps LiteLLM's stream classes so that they report their ends."""
-    _Question("a round of a stream with MCP tools may keep its whole reservation", lambda: None, way)()
+    _Question("a rejected stream, or a round of one with MCP tools, may keep its whole reservation", lambda: None, way)()
+
+
+def watch_checks(way: Callable[[Any], None], find_attempt: Any) -> None:
+    """Wraps the function in which LiteLLM checks a response before its hooks get it."""
+    _Question("a response that LiteLLM rejects may keep its whole reservation", lambda _: None, way)(find_attempt)
 
 
 def carry(request: Mapping[str, Any], name: str, value: Any) -> None:

@@ -16,7 +16,7 @@ from typing import Any, Literal
 import httpx
 
 from . import _caller_limits, _in_flight, _payment, _private, _unreserved
-from ._quotum import HeldSlot, Pod
+from ._quotum import Answer, HeldSlot, Pod
 from ._sizing import Size
 from ._unreserved import Tokens
 
@@ -24,22 +24,22 @@ __all__ = [
     "FAILED_STREAMS",
     "LEARNS",
     "PAYING",
+    "REPORTS",
     "SETTLED",
     "STASH",
     "STREAMED_ROUNDS",
     "Attempt",
+    "answer_of_response",
     "carry_reservation",
     "forget_rounds",
+    "has_rounds",
     "is_of_failed_stream",
+    "known_tokens",
     "may_have_generated",
     "outcome",
     "settle_callers",
-    "settle_deployment",
-    "settle_logged_callers",
-    "settle_logged_deployment",
+    "settle_logged",
     "usage_of_event",
-    "usage_of_first_round",
-    "usage_of_response",
 ]
 
 # What a call carries to its log event, which runs later and elsewhere: the number of its latest reservation at a
@@ -47,8 +47,10 @@ __all__ = [
 STASH = "quotum_reservation"
 _ROUNDS = "quotum_rounds"
 PAYING = "quotum_paying"
-# The number of the reservation that a response has settled already.
+# The number of the reservation that a response has settled already, and its tokens.
 SETTLED = "quotum_settled"
+# The usage objects that the provider has sent in the latest attempt's stream.
+REPORTS = "quotum_reports"
 # Carried if the deployment names its provider, whose headers are then read.
 LEARNS = "quotum_learns"
 # The reported usage, or None, of each of the call's streams that has failed and has been settled.
@@ -95,7 +97,11 @@ def forget_rounds(kwargs: Mapping[str, Any]) -> None:
     _private.carry(kwargs, _ROUNDS, ())
 
 
-def usage_of_response(response: Any) -> Any:
+def has_rounds(event: Mapping[str, Any]) -> bool:
+    return len(_private.carried(event, _ROUNDS) or ()) > 1
+
+
+def _usage_of_response(response: Any) -> Any:
     usage = response.get("usage") if isinstance(response, Mapping) else getattr(response, "usage", None)
     if usage is not None:
         return usage
@@ -105,20 +111,50 @@ def usage_of_response(response: Any) -> Any:
     return {"prompt_tokens": billed, "completion_tokens": 0, "total_tokens": billed} if billed else None
 
 
-def usage_of_first_round(kwargs: Mapping[str, Any]) -> Any:
-    """Returns the usage in the provider's own response to a call, whose result is that of a later round."""
+def _provider_response(kwargs: Mapping[str, Any]) -> Any:
     try:
         response = _private.provider_response(kwargs)
-        return usage_of_response(json.loads(response) if isinstance(response, (str, bytes)) else response)
+        return json.loads(response) if isinstance(response, (str, bytes)) else response
     except ValueError:
         return None
+
+
+def answer_of_response(kwargs: Mapping[str, Any], response: Any, has_further_rounds: bool = False) -> Answer | None:
+    """Reads the response to a call. Returns None if it has no usage, which leaves the call to its log event."""
+    if has_further_rounds:
+        # The call's result is that of a later round.
+        response = _provider_response(kwargs)
+    usage = _usage_of_response(response)
+    answer = Answer([usage], response, may_be_running=True)
+    if answer.is_informative:
+        return answer
+
+    # Only the provider's own response shows whether the zeros are its own or LiteLLM's.
+    is_reported = answer.output == 0 and _usage_of_response(_provider_response(kwargs)) is not None
+    return answer if is_reported else None
+
+
+def _answer_of_event(event: Mapping[str, Any], response: Any) -> Answer:
+    """Reads a success event. LiteLLM's usage of a stream replaces the provider's total, and its zeros with guesses."""
+    inner = getattr(response, "response", response)
+    logged = Answer([usage_of_event(event, response)], inner)
+    reports = _private.carried(event, REPORTS)
+    if not reports or has_rounds(event) or _is_cached(event):
+        return logged
+
+    reported = Answer(reports, inner)
+    if reported.tokens is None:
+        # The counts of a stream that its client has left were still to come.
+        return logged if _private.has_hung_up(event) else reported
+    # LiteLLM adds the usage that is reported outside the stream's chunks.
+    return reported if logged.tokens is None or reported.tokens[3] > logged.tokens[3] else logged
 
 
 def usage_of_event(event: Mapping[str, Any], response: Any = None) -> Any:
     """Returns the usage of a success event: LiteLLM's totals, with the response's details."""
     if _private.carried(event, FAILED_STREAMS):
         # LiteLLM 1.106 logs the failed stream's usage in place of this one's, and later versions may add the two.
-        own = usage_of_response(getattr(response, "response", response))
+        own = _usage_of_response(getattr(response, "response", response))
         if _unreserved.tokens_of(own) is not None:
             return own
 
@@ -132,27 +168,46 @@ def is_of_failed_stream(event: Mapping[str, Any], response: Any) -> bool:
     reports = _private.carried(event, FAILED_STREAMS)
     if not reports:
         return False
-    tokens = _unreserved.tokens_of(usage_of_response(response))
+    tokens = _unreserved.tokens_of(_usage_of_response(response))
     return tokens is not None and tokens in reports
 
 
-def settle_deployment(pod: Pod, number: int, tokens: Tokens | None) -> bool:
-    """Settles a deployment's reservation. Returns False, and leaves it open, if there is no usage."""
-    if tokens is not None:
-        prompt, cached, completion, total = tokens
-        pod.used(number, prompt, completion, total, cached)
-    return tokens is not None
+def known_tokens(answer: Answer) -> Tokens:
+    """Returns an answer's tokens where no reservation can stand in for a missing count."""
+    prompt, output = answer.prompt or 0, answer.output or 0
+    return answer.tokens or (prompt, answer.cached, output, prompt + output)
 
 
-def settle_callers(pod: Pod, paying: Sequence[_caller_limits.Held], tokens: Tokens | None) -> bool:
-    """Settles a caller's reservations. Returns False if there are none, or if there is no usage."""
-    if tokens is not None:
+def settle_callers(pod: Pod, paying: Sequence[_caller_limits.Held], answer: Answer) -> None:
+    if (tokens := answer.tokens) is not None:
         _caller_limits.settle(pod, paying, *tokens)
-    return bool(paying) and tokens is not None
+        return
+
+    # A limit of only input or only output needs no count of the other.
+    for number, counting in paying:
+        prompt = 0 if counting.tokens == "output" else answer.prompt
+        output = 0 if counting.tokens == "input" else answer.output
+        if prompt:
+            prompt = counting.of(prompt, answer.cached, 0, prompt)[0]
+        pod.incomplete(number, prompt, 0, output, answer.text_bytes)
 
 
-def settle_logged_deployment(pod: Pod, event: Mapping[str, Any], response: Any, tokens: Tokens | None) -> None:
-    """Settles the deployment's reservations that a success event carries."""
+def settle_logged(pod: Pod, event: Mapping[str, Any], response: Any) -> Tokens:
+    """Settles the reservations that a success event carries. Returns the tokens to show in the metrics."""
+    settled: tuple[int, Tokens] | None = _private.carried(event, SETTLED)
+    if settled is not None and settled[0] == _private.carried(event, STASH) and not has_rounds(event):
+        _, tokens = settled
+        # The response has settled the deployment. A caller's reservation is still open if its call was nested.
+        _caller_limits.settle(pod, _private.carried(event, PAYING) or (), *tokens)
+        return tokens
+
+    answer = _answer_of_event(event, response)
+    _settle_logged_deployment(pod, event, answer)
+    _settle_logged_callers(pod, event, response, answer)
+    return known_tokens(answer)
+
+
+def _settle_logged_deployment(pod: Pod, event: Mapping[str, Any], answer: Answer) -> None:
     number = _private.carried(event, STASH)
     if number is None:
         return
@@ -168,7 +223,8 @@ def settle_logged_deployment(pod: Pod, event: Mapping[str, Any], response: Any, 
     if has_streamed_rounds:
         return
 
-    if _private.carried(event, SETTLED) == number or settle_deployment(pod, number, tokens):
+    if answer.is_informative:
+        pod.answered(number, answer)
         # If the usage is the sum of all rounds, the earlier ones count only as requests.
         rounds = [earlier for earlier in _private.carried(event, _ROUNDS) or () if earlier != number]
         for earlier in rounds if _private.sums_rounds() else ():
@@ -176,11 +232,10 @@ def settle_logged_deployment(pod: Pod, event: Mapping[str, Any], response: Any, 
     elif str(logged.get("call_type")).endswith(_AUDIO_CALLS):
         pod.ended(number, "failed")  # This charges the prompt, and no output.
     else:
-        pod.unreported(number, _choices(response))
+        pod.incomplete(number, None, 0, None, answer.text_bytes)
 
 
-def settle_logged_callers(pod: Pod, event: Mapping[str, Any], response: Any, tokens: Tokens | None) -> None:
-    """Settles the caller's reservations that a success event carries."""
+def _settle_logged_callers(pod: Pod, event: Mapping[str, Any], response: Any, answer: Answer) -> None:
     if _private.carried(event, STREAMED_ROUNDS):
         return
 
@@ -192,8 +247,10 @@ def settle_logged_callers(pod: Pod, event: Mapping[str, Any], response: Any, tok
         _caller_limits.end(pod, paying, "unreported")
     elif has_hung_up and payment is not None and not payment.has_final_usage(response):
         # LiteLLM may have counted only the text that it received.
-        payment.charge_unfinished(tokens, Pod.text_bytes(_choices(response)))
-    elif not settle_callers(pod, paying, tokens):
+        payment.charge_unfinished(answer.tokens, Answer([], response).text_bytes)
+    elif answer.is_informative:
+        settle_callers(pod, paying, answer)
+    else:
         call_type = (event.get("standard_logging_object") or {}).get("call_type")
         has_generated = _caller_limits.generates_text(call_type) and not _is_cached(event)
         _caller_limits.end(pod, paying, "unreported" if has_generated else "rejected")
@@ -227,12 +284,3 @@ def may_have_generated(error: BaseException) -> bool:
 
 def _is_cached(event: Mapping[str, Any]) -> bool:
     return bool((event.get("standard_logging_object") or {}).get("cache_hit") or event.get("cache_hit"))
-
-
-def _fields(usage: Any) -> Any:
-    """Returns an object of LiteLLM's as JSON can carry it."""
-    return usage.model_dump(warnings=False) if hasattr(usage, "model_dump") else getattr(usage, "__dict__", None)
-
-
-def _choices(response: Any) -> str:
-    return json.dumps({"choices": getattr(response, "choices", None) or []}, default=_fields)

@@ -6,7 +6,6 @@ Invariant: a stream belongs to the attempt that was being sent when it was opene
 from __future__ import annotations
 
 import contextlib
-import json
 import logging
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
@@ -15,7 +14,7 @@ import litellm
 
 from . import _caller_limits, _private, _settlement, _unreserved
 from ._payment import Payment
-from ._quotum import Pod
+from ._quotum import Answer, Pod
 
 __all__ = ["Progress", "SentAttempt", "attach", "attempt_of", "guarded", "is_watched", "start_round", "supersede"]
 
@@ -25,6 +24,9 @@ _log = logging.getLogger("quotum")
 _ATTRIBUTE = "_quotum_attempt"
 # Carried to the log event: the number of the reservation whose stream is being watched.
 _WATCHED = "quotum_watched"
+
+# How many of a stream's latest usage reports are kept. LiteLLM may add empty ones after the provider's last.
+_LAST_REPORTS = 3
 
 
 @contextlib.contextmanager
@@ -69,11 +71,24 @@ class SentAttempt:
         # Whether one of the streams will call `end_stream`.
         self.reports_end = False
         self._read_usage: Callable[[], Any] | None = None
+        # The usage objects that the provider has sent, and the id of the stream that has read them.
+        self._reports: list[Any] = []
+        self._reporter: int | None = None
+        self._event[_settlement.REPORTS] = self._reports
+        self._is_complete = False
 
     def add_stream(self, read_progress: Callable[[], Progress | None]) -> None:
         """`read_progress` returns None if the stream no longer exists."""
         self._streams.append(read_progress)
         self._event[_WATCHED] = self._number
+
+    def note_usage(self, stream: object, usage: object) -> None:
+        """Keeps a report of the provider's. If LiteLLM nests streams, the first to get one reads the provider."""
+        self._reporter = self._reporter or id(stream)
+        if self._reporter == id(stream):
+            self._reports.append(usage)
+            # Some providers report in every chunk. The first report has the prompt, and the last ones have the rest.
+            del self._reports[1:-_LAST_REPORTS]
 
     def fail(self, error: BaseException | None) -> None:
         """Settles an attempt whose stream has failed. Without an error, LiteLLM has dropped it for another reason."""
@@ -99,8 +114,32 @@ class SentAttempt:
 
     def request_failed(self, error: BaseException) -> None:
         """Handles a request's final error. It need not be the provider's: a guardrail may reject a complete stream."""
-        if not _caller_limits.is_hang_up(error):
-            self.fail_if_empty(error if _settlement.may_have_generated(error) else None)
+        if _caller_limits.is_hang_up(error):
+            return
+        if self._is_complete and self._reports and not _settlement.has_rounds(self._event):
+            self._settle_complete_stream()
+        self.fail_if_empty(error if _settlement.may_have_generated(error) else None)
+
+    @guarded()
+    def _settle_complete_stream(self) -> None:
+        self.settle(Answer(self._reports, self._output()))
+
+    def _output(self) -> dict[str, str]:
+        """Returns the streamed text as a response. A stream that no longer exists is taken to have had some."""
+        progress = self._progress()
+        return {"content": "." if progress is None else progress.text}
+
+    def settle(self, answer: Answer) -> None:
+        """Settles a complete answer for which LiteLLM will log no success."""
+        if self._is_over:
+            return
+        self._is_over = True
+
+        if self._number is not None:
+            self._pod.answered(self._number, answer)
+        if self._payment is not None:
+            _settlement.settle_callers(self._pod, self._payment.held, answer)
+            self._payment.is_used = True
 
     @guarded()
     def fail_if_empty(self, error: BaseException | None) -> None:
@@ -110,22 +149,14 @@ class SentAttempt:
 
     @guarded()
     def complete(self) -> None:
-        """Settles a complete stream that follows a failed one, because LiteLLM 1.106 logs only one of the two."""
-        if self._is_over or not self._failed_streams():
-            return
-        progress = self._progress()
-        if progress is None or progress.usage is None:
-            return
-        self._is_over = True
-
-        prompt, cached, completion, total = progress.usage
-        if self._number is not None:
-            self._pod.used(self._number, prompt, completion, total, cached)
-        if self._payment is not None:
-            _caller_limits.settle(self._pod, self._payment.held, prompt, cached, completion, total)
+        """Notes a stream's last event. It settles one that follows a failed one, because LiteLLM 1.106 logs only one."""
+        self._is_complete = True
+        if self._reports and self._failed_streams():
+            self._settle_complete_stream()
 
     def end_stream(self, read_usage: Callable[[], Any]) -> None:
         """Notes that the provider's stream is complete. `read_usage` returns None if its usage is unknown."""
+        self._is_complete = True
         self._read_usage = self._read_usage or read_usage
         self._settle_round()
 
@@ -142,12 +173,11 @@ class SentAttempt:
             return
         self._is_over = True
 
-        usage = self._read_usage()
-        tokens = _unreserved.tokens_of(usage)
-        if self._number is not None and not _settlement.settle_deployment(self._pod, self._number, tokens):
-            self._pod.ended(self._number, "unreported")
+        answer = Answer(self._reports or [self._read_usage()], self._output())
+        if self._number is not None:
+            self._pod.answered(self._number, answer)
         if self._payment is not None:
-            self._payment.settle_round(tokens)
+            self._payment.settle_round(answer.tokens)
 
     def _failed_streams(self) -> tuple[_unreserved.Tokens | None, ...]:
         return _private.carried(self._event, _settlement.FAILED_STREAMS) or ()
@@ -171,7 +201,7 @@ class SentAttempt:
 
         usage = self._usage(progress)
         if usage is None or not usage[0]:
-            self._pod.unreported(number, json.dumps({"choices": [{"message": {"content": progress.text}}]}))
+            self._pod.incomplete(number, None, 0, None, _size(progress.text))
             return
 
         prompt, cached, completion, _ = usage

@@ -6,17 +6,19 @@ Invariant: a wrapper changes no chunk and no exception, and an error of its own 
 from __future__ import annotations
 
 import contextlib
+import copy
 import functools
 import importlib
 import json
 import re
 import weakref
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 import litellm
 
-from . import _private, _unreserved
+from . import _private, _settlement, _unreserved
+from ._quotum import Pod
 from ._stream_failures import Progress, SentAttempt, guarded
 
 __all__ = ["install"]
@@ -81,18 +83,27 @@ class _RawEvents:
             attempt.fail(_EventError(fields["error"]))
         elif fields.get("type") == "message_stop":
             self._has_last_event = True
+            self._note_usage(self._events, attempt)
             attempt.complete()
         elif "candidates" in fields or "promptFeedback" in fields:
             self._has_last_event = True
+            self._note_usage([fields], attempt)
+
+    @guarded()
+    def _note_usage(self, events: Iterable[bytes | Mapping[str, Any]], attempt: SentAttempt) -> None:
+        for usage in _reports(events):
+            attempt.note_usage(self, usage)
 
     def end(self, attempt: SentAttempt) -> None:
         """Handles the end of the body. LiteLLM may log nothing for a stream that ends before its first text."""
         if not self._has_last_event:
             attempt.fail_if_empty(None)
+        else:
+            attempt.complete()
 
     def progress(self) -> Progress:
         events = [_parsed(event) for event in self._events]
-        return Progress("".join(_texts(events)), _reported_usage(events))
+        return Progress("".join(_texts(events)), Pod.usage(_reports(events)))
 
 
 def _parsed(event: bytes | Mapping[str, Any]) -> Mapping[str, Any]:
@@ -105,18 +116,11 @@ def _parsed(event: bytes | Mapping[str, Any]) -> Mapping[str, Any]:
     return fields if isinstance(fields, Mapping) else {}
 
 
-def _reported_usage(events: list[Mapping[str, Any]]) -> _unreserved.Tokens | None:
-    """Returns Gemini's or Anthropic's usage. A later event updates the fields of an earlier one."""
-    usage: dict[str, Any] = {}
-    for event in events:
-        report = event.get("usageMetadata") or event.get("usage") or (event.get("message") or {}).get("usage") or {}
-        usage |= {name: value for name, value in report.items() if value}
-
-    if "promptTokenCount" not in usage:
-        return _unreserved.tokens_of(usage)
-    prompt = usage["promptTokenCount"]
-    completion = usage.get("candidatesTokenCount", 0) + usage.get("thoughtsTokenCount", 0)
-    return prompt, usage.get("cachedContentTokenCount", 0), completion, prompt + completion
+def _reports(events: Iterable[bytes | Mapping[str, Any]]) -> list[Any]:
+    """Returns Gemini's or Anthropic's usage objects. Only the events that name one are parsed."""
+    candidates = (_parsed(event) for event in events if not isinstance(event, bytes) or b'"usage' in event)
+    reports = (one.get("usageMetadata") or one.get("usage") or (one.get("message") or {}).get("usage") for one in candidates)
+    return [report for report in reports if report]
 
 
 def _texts(value: object) -> Iterator[str]:
@@ -220,7 +224,7 @@ def _reporting(stream: Any) -> Iterator[None]:
 def _watch_chat(find: _FindAttempt) -> None:
     """Covers chat and completions, and every API that LiteLLM translates to chat."""
     stream_class: Any = litellm.CustomStreamWrapper
-    fetch = stream_class.fetch_stream
+    fetch, create_chunk = stream_class.fetch_stream, stream_class.chunk_creator
 
     def reported(method: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(method)
@@ -229,6 +233,13 @@ def _watch_chat(find: _FindAttempt) -> None:
                 return method(stream, *arguments, **keywords)
 
         return call
+
+    @functools.wraps(create_chunk)
+    def chunk_creator(stream: Any, chunk: Any) -> Any:
+        usage = chunk.get("usage") if isinstance(chunk, dict) else getattr(chunk, "usage", None)
+        if usage is not None and (attempt := vars(stream).get(_ATTRIBUTE)) is not None:
+            attempt.note_usage(stream, usage)
+        return create_chunk(stream, chunk)
 
     # Gemini's request is sent only here, and the router calls this before it reads the stream.
     @functools.wraps(fetch)
@@ -239,12 +250,13 @@ def _watch_chat(find: _FindAttempt) -> None:
     stream_class._handle_stream_fallback_error = reported(stream_class._handle_stream_fallback_error)
     stream_class.fetch_sync_stream = reported(stream_class.fetch_sync_stream)
     stream_class.fetch_stream = fetch_stream
+    stream_class.chunk_creator = chunk_creator
     _bind_on_init(stream_class, find, _chat_progress)
 
 
 def _watch_responses(find: _FindAttempt) -> None:
     stream_class = importlib.import_module("litellm.responses.streaming_iterator").BaseResponsesAPIStreamingIterator
-    original = stream_class._handle_failure
+    original, log_completed = stream_class._handle_failure, stream_class._log_completed_response
 
     @functools.wraps(original)
     def handle_failure(stream: Any, exception: Exception, *arguments: Any, **keywords: Any) -> Any:
@@ -253,7 +265,16 @@ def _watch_responses(find: _FindAttempt) -> None:
         _report(stream, exception)
         return result
 
+    @functools.wraps(log_completed)
+    def log_completed_response(stream: Any, *arguments: Any, **keywords: Any) -> Any:
+        attempt, usage = vars(stream).get(_ATTRIBUTE), _responses_usage(stream)
+        if attempt is not None and usage is not None:
+            # LiteLLM changes the object when it logs it.
+            attempt.note_usage(stream, copy.copy(usage))
+        return log_completed(stream, *arguments, **keywords)
+
     stream_class._handle_failure = handle_failure
+    stream_class._log_completed_response = log_completed_response
     _bind_on_init(stream_class, find, _responses_progress)
 
 
@@ -262,7 +283,7 @@ def _chat_usage(stream: Any) -> Any:
 
 
 def _responses_usage(stream: Any) -> Any:
-    return getattr(getattr(stream.completed_response, "response", None), "usage", None)
+    return getattr(getattr(getattr(stream, "completed_response", None), "response", None), "usage", None)
 
 
 def _report_end(stream_class: Any, method: str, read_usage: Callable[[Any], Any]) -> None:
@@ -284,10 +305,8 @@ def _report_end(stream_class: Any, method: str, read_usage: Callable[[Any], Any]
     _after_init(stream_class, announce)
 
 
-def _watch_rounds() -> None:
-    """Covers the streams that can have further rounds, where LiteLLM logs only one round. They must be bound already."""
-    if _private.sums_rounds():
-        return
+def _watch_ends() -> None:
+    """Covers the complete streams that LiteLLM does not log: some rounds, and rejected ones. They must be bound already."""
     responses = importlib.import_module("litellm.responses.streaming_iterator").BaseResponsesAPIStreamingIterator
     _report_end(litellm.CustomStreamWrapper, "_finalize_completed_stream", _chat_usage)
     _report_end(responses, "_log_completed_response", _responses_usage)
@@ -388,11 +407,33 @@ def _watch_deadlines(find: _FindAttempt) -> None:
     module._first_output_expired = expired
 
 
+def _watch_checks(find: _FindAttempt) -> None:
+    """Covers `post_call_rules` and the check of a JSON schema. If they reject a response, no hook gets it."""
+    module: Any = importlib.import_module("litellm.utils")
+    original = module.post_call_processing
+
+    @functools.wraps(original)
+    def check(*arguments: Any, **keywords: Any) -> Any:
+        try:
+            return original(*arguments, **keywords)
+        except Exception:
+            with guarded():
+                request = keywords["optional_params"]
+                attempt = find(request.get("litellm_logging_obj"))
+                answer = _settlement.answer_of_response(request, keywords["original_response"])
+                if attempt is not None and answer is not None:
+                    attempt.settle(answer)
+            raise
+
+    module.post_call_processing = check
+
+
 def install(find: _FindAttempt) -> None:
     """Wraps the stream classes. A stream for which `find` returns no attempt is left alone."""
     _private.watch_streams("chat", [_watch_chat], find)
     _private.watch_streams("Responses", [_watch_responses], find)
-    _private.watch_rounds(_watch_rounds)
+    _private.watch_ends(_watch_ends)
+    _private.watch_checks(_watch_checks, find)
     _private.watch_streams("Messages", [functools.partial(_watch_messages, module) for module in _MESSAGES_MODULES], find)
     _private.watch_streams("Messages", [_watch_native], find)
     _private.watch_streams("Gemini's API", [_watch_gemini], find)

@@ -19,11 +19,11 @@ from typing import Any
 
 import litellm
 
-from . import _private, _request_body, _routers, _unreserved
+from . import _private, _request_body, _routers
 from ._candidates import id_of
 from ._denied import Denied
 from ._deployments import Deployments
-from ._quotum import Body, HeldSlot
+from ._quotum import Answer, Body, HeldSlot
 from ._refusals import refusal
 from ._sizing import Sizer
 
@@ -119,10 +119,10 @@ class _Call:
         elif hasattr(response, "__next__"):
             weakref.finalize(response, release, held.number)
             return
-        elif tokens := _unreserved.tokens_of(getattr(response, "usage", None)):
+        elif (answer := Answer([getattr(response, "usage", None)], response, may_be_running=True)).is_informative:
             # The success event runs in another thread, too late for the program's next call.
             pod.told(held.number, _private.told(response))
-            pod.used(held.number, tokens[0], tokens[2], tokens[3], tokens[1])
+            pod.answered(held.number, answer)
         release(held.number)
 
 

@@ -21,11 +21,7 @@ auth: contextvars.ContextVar[Any] = contextvars.ContextVar("quotum_auth", defaul
 
 def tokens_of(usage: Any) -> Tokens | None:
     """Reads a usage object or dictionary. Returns None if it is empty."""
-
-    def fields(part: Any) -> Any:
-        return part.model_dump(warnings=False) if hasattr(part, "model_dump") else getattr(part, "__dict__", None)
-
-    return Pod.usage(json.dumps({"usage": usage}, default=fields))
+    return None if usage is None else Pod.usage([usage])
 
 
 def has_run_model(event: Mapping[str, Any]) -> bool:

@@ -11,7 +11,7 @@ from typing import Any, Literal
 
 from . import _rejection_headers, _request_body
 from ._denied import Denied
-from ._quotum import Body, Pod
+from ._quotum import Answer, Body, Pod
 
 __all__ = ["Socket", "Turn", "current"]
 
@@ -30,8 +30,11 @@ class Turn:
     release_slot: Callable[[], None]
     has_started: bool = False
 
-    def end(self, usage: object, otherwise: Literal["unsent", "unreported", "rejected", "failed", "abandoned"]) -> None:
-        if not self.pod.answered(self.number, json.dumps({"usage": usage})):
+    def end(self, response: object, otherwise: Literal["unsent", "unreported", "rejected", "failed", "abandoned"]) -> None:
+        answer = Answer([response.get("usage")] if isinstance(response, dict) else [], response)
+        if answer.is_informative:
+            self.pod.answered(self.number, answer)
+        else:
             self.pod.ended(self.number, otherwise)
         self.release_slot()
 
@@ -114,9 +117,7 @@ class Socket:
         elif kind == "response.created" and waiting:
             waiting[0].has_started = True
         elif kind in _LAST_EVENTS and self._turns:
-            response = event.get("response")
-            usage = response.get("usage") if isinstance(response, dict) else None
-            self._turns.pop(0).end(usage, "failed" if kind == "response.failed" else "unreported")
+            self._turns.pop(0).end(event.get("response"), "failed" if kind == "response.failed" else "unreported")
 
 
 def rejection(denied: Denied) -> dict[str, str]:

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quotum::layer::admission::choose::STEP_WAIT;
-use quotum::layer::parts::{Charge, Ending, Settle};
+use quotum::layer::parts::{Charge, Ending, Observation, Settle};
 use quotum::layer::{Report, Usage};
 use quotum::{Builder, Claim, Handle, Limiter, Policy, Unit, UsageEstimate};
 
@@ -232,12 +232,13 @@ fn settle(mut charge: Charge, outcome: Outcome) {
             } else {
                 Report::Lie
             };
-            charge.told(report);
+            charge.observation().received_checked(report);
             charge.settle();
         }
         Outcome::Unreported => charge.settle(),
-        Outcome::UnreportedText { bytes } => {
-            charge.observation().received(bytes, Report::None);
+        Outcome::Incomplete { prompt, cached, output, text_bytes } => {
+            let [prompt, output] = [prompt, output].map(|count| count.filter(|count| *count <= MAX_TOKENS));
+            *charge.observation() = Observation::of_checked_counts(prompt, cached, output, text_bytes);
             charge.settle();
         }
         Outcome::Rejected => charge.finish(Ending::Rejected),

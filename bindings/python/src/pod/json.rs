@@ -1,6 +1,7 @@
 //! Python values as JSON. The hooks run on LiteLLM's event loop, where `json.dumps` takes twice as long for a prompt.
 
 use pyo3::exceptions::PyValueError;
+use pyo3::intern;
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyBytes, PyDict, PyFloat, PyInt, PyList, PyString, PyTuple};
 
@@ -10,12 +11,40 @@ const MAX_DEPTH: usize = 512;
 /// Returns a value as JSON. An object of another type than JSON's is written as its `str`, and is never iterated.
 pub(super) fn serialize(value: &Bound<'_, PyAny>) -> PyResult<Vec<u8>> {
     let mut json = Vec::new();
-    write(value, 0, &mut json)?;
+    write(value, Objects::AsText, 0, &mut json)?;
     Ok(json)
 }
 
+/// Like [`serialize`], but writes an object as its fields, as LiteLLM's responses and usage objects need it.
+pub(super) fn serialize_objects(value: &Bound<'_, PyAny>) -> PyResult<Vec<u8>> {
+    let mut json = Vec::new();
+    write(value, Objects::AsFields, 0, &mut json)?;
+    Ok(json)
+}
+
+/// The form of objects that have no JSON type.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Objects {
+    AsText,
+    AsFields,
+}
+
+/// Returns the fields of a dictionary or an object. Pydantic keeps those that a model does not declare apart.
+pub(super) fn fields<'py>(value: &Bound<'py, PyAny>) -> PyResult<Option<Bound<'py, PyDict>>> {
+    if let Ok(fields) = value.cast::<PyDict>() {
+        return Ok(Some(fields.clone()));
+    }
+    let dictionary = |name| value.getattr(name).ok().and_then(|fields| fields.cast_into::<PyDict>().ok());
+    let Some(declared) = dictionary(intern!(value.py(), "__dict__")) else { return Ok(None) };
+    let Some(extra) = dictionary(intern!(value.py(), "__pydantic_extra__")) else { return Ok(Some(declared)) };
+
+    let all = declared.copy()?;
+    all.update(extra.as_mapping())?;
+    Ok(Some(all))
+}
+
 /// Separators have a space, as in `json.dumps`, because tools and unknown formats are measured by their bytes.
-fn write(value: &Bound<'_, PyAny>, depth: usize, json: &mut Vec<u8>) -> PyResult<()> {
+fn write(value: &Bound<'_, PyAny>, objects: Objects, depth: usize, json: &mut Vec<u8>) -> PyResult<()> {
     if depth > MAX_DEPTH {
         return Err(PyValueError::new_err("the request is too deeply nested"));
     }
@@ -27,14 +56,14 @@ fn write(value: &Bound<'_, PyAny>, depth: usize, json: &mut Vec<u8>) -> PyResult
             json.extend_from_slice(if index > 0 { b", " } else { b"" });
             write_text(&name, json)?;
             json.extend_from_slice(b": ");
-            write(&field, depth + 1, json)?;
+            write(&field, objects, depth + 1, json)?;
         }
         json.push(b'}');
     } else if value.is_instance_of::<PyList>() || value.is_instance_of::<PyTuple>() {
         json.push(b'[');
         for (index, item) in value.try_iter()?.enumerate() {
             json.extend_from_slice(if index > 0 { b", " } else { b"" });
-            write(&item?, depth + 1, json)?;
+            write(&item?, objects, depth + 1, json)?;
         }
         json.push(b']');
     } else if value.is_none() || value.is_instance_of::<PyBool>() {
@@ -45,6 +74,11 @@ fn write(value: &Bound<'_, PyAny>, depth: usize, json: &mut Vec<u8>) -> PyResult
         write_scalar(number, json)?;
     } else if value.is_instance_of::<PyInt>() || value.is_instance_of::<PyFloat>() {
         write_scalar(value.extract::<f64>().unwrap_or(f64::MAX), json)?;
+    } else if objects == Objects::AsFields
+        && !value.is_instance_of::<PyString>()
+        && let Some(fields) = fields(value)?
+    {
+        write(&fields, objects, depth + 1, json)?;
     } else {
         write_text(value, json)?;
     }

@@ -19,7 +19,7 @@ use crate::quota::{Amount, Quota, Standing, USD};
 
 /// The revision of the messages, which distinguishes builds with the same package version. Raise it when a message or
 /// one of the library's types in it changes.
-pub(super) const FORMAT: u32 = 2;
+pub(super) const FORMAT: u32 = 3;
 
 /// The unit of a limit on requests in flight, as rejections report it.
 const PARALLEL_REQUESTS: &str = "parallel_requests";
@@ -170,8 +170,8 @@ pub(crate) enum Outcome {
     Used { prompt: u64, cached: u64, completion: u64, total: u64 },
     /// The response reported no usage.
     Unreported,
-    /// The response reported no usage, and had this many bytes of text.
-    UnreportedText { bytes: u64 },
+    /// The response reported only these counts. `text_bytes` is `u64::MAX` if it goes on in the background.
+    Incomplete { prompt: Option<u64>, cached: u64, output: Option<u64>, text_bytes: u64 },
     /// The upstream rejected the request without processing it.
     Rejected,
     /// The request failed, and the upstream may have processed it.

@@ -9,6 +9,7 @@
 
 pub(crate) mod account;
 mod admin;
+pub(crate) mod answer;
 pub(crate) mod body;
 mod book;
 mod context;

@@ -11,12 +11,12 @@ use pyo3::exceptions::{PyRuntimeError, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::{PyInt, PyTuple};
 use quotum::layer::parts::Overruns;
-use quotum::layer::{OpenAiChat, ReadUsage, Report};
 use quotum::ledger::LimitId;
 use quotum::pod::environment;
 use quotum::pod::terms::{PARALLEL_ADVICE, ParallelLimit, max_parallel_requests};
 use serde_json::Value;
 
+use super::answer::{self, Answer, Tokens};
 use super::body::{Body, BodyArgument};
 use super::book::Book;
 use super::declared;
@@ -366,25 +366,20 @@ impl Pod {
         self.settle(id, Outcome::Used { prompt, cached, completion, total });
     }
 
-    /// Settles a reservation with a response's `usage`, in any provider's format. Returns false, and leaves the
-    /// reservation open, if the response reports no usage.
-    fn answered(&self, id: u64, answer: &str) -> bool {
-        let Some((prompt, cached, completion, total)) = Self::usage(answer) else { return false };
-        self.used(id, prompt, completion, total, cached);
-        true
-    }
-
-    /// Returns the prompt, cached, completion and total tokens in a response's `usage`, in the form of any provider.
+    /// Returns the prompt, cached, completion and total tokens in usage objects of any provider, as they are written.
     #[staticmethod]
-    fn usage(response: &str) -> Option<(u64, u64, u64, u64)> {
-        let Report::Told(tally) = OpenAiChat.report(response.as_bytes()) else { return None };
-        let usage = tally.usage().filter(|usage| usage.total > 0)?;
-        Some((usage.prompt, usage.cached, usage.completion, usage.total))
+    fn usage(reports: Vec<Bound<'_, PyAny>>) -> PyResult<Option<Tokens>> {
+        Ok(answer::tally_of(&reports)?.usage().filter(|usage| usage.total > 0).map(answer::tokens))
     }
 
-    /// Settles a reservation whose response reports no usage, by estimating the output from the text in its `choices`.
-    fn unreported(&self, id: u64, response: &str) {
-        self.settle(id, Outcome::UnreportedText { bytes: OpenAiChat.text_bytes(response.as_bytes()) });
+    /// Settles a reservation with all that an answer has reported.
+    fn answered(&self, id: u64, answer: &Answer) {
+        self.settle(id, answer.outcome());
+    }
+
+    /// Settles a reservation with some counts of an answer.
+    fn incomplete(&self, id: u64, prompt: Option<u64>, cached: u64, output: Option<u64>, text_bytes: u64) {
+        self.settle(id, Outcome::Incomplete { prompt, cached, output, text_bytes });
     }
 
     /// Settles a caller's reservation for a stream that has ended early. `prompt` must be a report, never a guess.
@@ -395,12 +390,6 @@ impl Pod {
             Role::Guest(link) => link.send(WorkerRequest::SettleStopped { id, stream }),
             Role::Disconnected(_) => {}
         }
-    }
-
-    /// Returns the bytes of generated text in a response's `choices`.
-    #[staticmethod]
-    fn text_bytes(response: &str) -> u64 {
-        OpenAiChat.text_bytes(response.as_bytes())
     }
 
     /// Settles a reservation without usage. `how` is `unreported`, `rejected`, `failed`, `unsent` or `abandoned`.
