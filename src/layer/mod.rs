@@ -81,7 +81,7 @@ pub mod parts {
     pub(crate) use super::dialect::native::embeddings::with_model_in_batch;
     pub use super::dialect::native::{NativeApi, Operation};
     #[cfg(feature = "server")]
-    pub(crate) use super::dialect::tools::{MAX_OTHER_MODELS, forbidden_tool_model, other_models};
+    pub(crate) use super::dialect::tools::{MAX_OTHER_MODELS, OtherModels, forbidden_tool_model};
     pub use super::dialect::{
         Bulk, MAX_INLINE, Prompt, boundary, field, outline, read, repair_json_in_place, with_model, with_unset, without,
     };

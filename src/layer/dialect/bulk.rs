@@ -66,7 +66,7 @@ impl Bulk {
     }
 
     /// Returns the original JSON if `json` is a marker.
-    pub(in crate::layer) fn resolve(&self, json: &str) -> Option<&str> {
+    pub(super) fn resolve(&self, json: &str) -> Option<&str> {
         str::from_utf8(self.0.as_ref()?.get(json.as_bytes())?).ok()
     }
 

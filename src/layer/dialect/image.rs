@@ -146,6 +146,11 @@ impl ImageTokens {
         }
     }
 
+    /// Returns this rule if it is that of a known family, and else that of any unknown model.
+    pub(in crate::layer) fn unless_guessed(self) -> Self {
+        if self.family().is_some() { self } else { Self::default() }
+    }
+
     /// Returns a deployment's rule, or `named`, that of the model in the request, if it says more.
     pub(in crate::layer) fn or(self, named: Self) -> Self {
         let high = Detail::High as usize;

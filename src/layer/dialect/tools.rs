@@ -2,6 +2,8 @@
 //!
 //! Invariant: bounds, access and prices all use this one search, and a tool is hosted unless it is known not to be.
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
 use memchr::memmem;
 
@@ -41,7 +43,7 @@ const CONTAINERS: [&str; 5] = ["additionalmodelrequestfields", "input", "message
 
 /// The most costly kind is the last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum ToolKind {
+pub(in crate::layer) enum ToolKind {
     /// The caller defines and runs it.
     Own,
     /// One of [`SMALL_TOOLS`].
@@ -52,7 +54,7 @@ enum ToolKind {
 
 /// The part of a request that names another model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Source {
+pub(in crate::layer) enum Source {
     /// `fallbacks` or `models`. Such a model answers in place of the request's own.
     Fallback,
     /// The `model` of Anthropic's advisor tool.
@@ -63,16 +65,17 @@ pub(crate) enum Source {
 
 /// A model besides `model` that the upstream may run.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct OtherModel {
+pub(in crate::layer) struct OtherModel {
     /// Empty if the upstream chooses the model, or if its name cannot be read.
-    pub(crate) name: String,
-    pub(crate) source: Source,
+    pub(in crate::layer) name: String,
+    pub(in crate::layer) source: Source,
     /// The maximum that replaces the request's for this model.
-    pub(crate) max_tokens: Option<u64>,
+    pub(in crate::layer) max_tokens: Option<u64>,
 }
 
-enum Found {
-    Tool(ToolKind),
+pub(in crate::layer) enum Found<'a> {
+    /// A tool, and its `type` if it has one. The models in its settings follow it.
+    Tool(ToolKind, &'a str),
     Model(OtherModel),
 }
 
@@ -88,9 +91,9 @@ impl Tools {
     pub(super) fn of(fields: &Fields<'_>) -> Self {
         let mut tools = Self::default();
         Search(&mut |found| match found {
-            Found::Tool(ToolKind::Own) => tools.own += 1,
-            Found::Tool(ToolKind::Small) => tools.small += 1,
-            Found::Tool(ToolKind::Hosted) => tools.hosted += 1,
+            Found::Tool(ToolKind::Own, _) => tools.own += 1,
+            Found::Tool(ToolKind::Small, _) => tools.small += 1,
+            Found::Tool(ToolKind::Hosted, _) => tools.hosted += 1,
             Found::Model(_) => {}
         })
         .tools_of_request(fields);
@@ -102,22 +105,37 @@ impl Tools {
     }
 }
 
-/// Returns a request's other models. If it has too many, a last one without a name stands for the rest.
-pub(crate) fn other_models(body: &Bytes, bulk: &Bulk) -> Vec<OtherModel> {
-    let Ok(fields) = request::resolved(body, bulk) else { return Vec::new() };
+/// Passes a request's tools and all its other models to `visit`.
+pub(in crate::layer) fn search(body: &Bytes, bulk: &Bulk, visit: &mut dyn FnMut(Found<'_>)) {
+    let Ok(fields) = request::resolved(body, bulk) else { return };
+    Search(visit).tools_of_request(&fields);
+    Search(visit).fallbacks(&fields);
+}
 
-    let mut models: Vec<OtherModel> = Vec::new();
-    let mut search = Search(&mut |found| match found {
-        Found::Model(model) if models.len() < MAX_OTHER_MODELS => models.push(model),
-        Found::Model(model) => {
-            let earlier = models.drain(MAX_OTHER_MODELS..).next().and_then(|rest| rest.max_tokens);
-            models.push(OtherModel { name: String::new(), max_tokens: earlier.max(model.max_tokens), ..model });
+/// The names of a request's advisors and fallbacks. If it has too many, an empty last one stands for the rest.
+#[derive(Debug, Default)]
+pub(crate) struct OtherModels {
+    pub(crate) names: Vec<String>,
+    /// The largest maximum that any other model has in place of the request's, including those of tools.
+    pub(in crate::layer) max_tokens: u64,
+}
+
+impl OtherModels {
+    #[cfg(feature = "server")]
+    pub(crate) fn of(body: &Bytes, bulk: &Bulk) -> Self {
+        let mut others = Self::default();
+        search(body, bulk, &mut |found| others.add(&found));
+        others
+    }
+
+    pub(in crate::layer) fn add(&mut self, found: &Found<'_>) {
+        let Found::Model(model) = found else { return };
+        self.max_tokens = self.max_tokens.max(model.max_tokens.unwrap_or(0));
+
+        if model.source != Source::Tool && self.names.len() <= MAX_OTHER_MODELS {
+            self.names.push(if self.names.len() < MAX_OTHER_MODELS { model.name.clone() } else { String::new() });
         }
-        Found::Tool(_) => {}
-    });
-    search.tools_of_request(&fields);
-    search.fallbacks(&fields);
-    models
+    }
 }
 
 /// Returns the largest `max_tokens` that a fallback has in place of the request's.
@@ -135,21 +153,19 @@ pub(super) fn fallbacks_max_tokens(fields: &Fields<'_>) -> Option<u64> {
 /// Returns the first model in a tool's settings that `allows` rejects.
 #[cfg(feature = "server")]
 pub(crate) fn forbidden_tool_model(body: &Bytes, bulk: &Bulk, allows: &dyn Fn(&str) -> bool) -> Option<String> {
-    let fields = request::resolved(body, bulk).ok()?;
-
     let mut forbidden = None;
-    Search(&mut |found| match found {
+    search(body, bulk, &mut |found| match found {
+        Found::Model(OtherModel { source: Source::Fallback, .. }) => {}
         Found::Model(OtherModel { name, .. }) if forbidden.is_none() && !name.is_empty() && !allows(&name) => {
             forbidden = Some(name);
         }
         _ => {}
-    })
-    .tools_of_request(&fields);
+    });
     forbidden
 }
 
 /// Passes all that it finds to a function. It compares the names of fields in any case, as servers written in Go do.
-struct Search<'a>(&'a mut dyn FnMut(Found));
+struct Search<'a>(&'a mut dyn FnMut(Found<'_>));
 
 impl Search<'_> {
     fn tools_of_request(&mut self, fields: &Fields<'_>) {
@@ -212,7 +228,7 @@ impl Search<'_> {
 
     fn tool(&mut self, tool: &str, depth: usize) {
         let outline = ToolOutline::of(tool);
-        self.0(Found::Tool(outline.kind()));
+        self.0(Found::Tool(outline.kind(), &outline.tool_type));
         if outline.typed == Some(ToolKind::Own) {
             return;
         }
@@ -265,7 +281,8 @@ impl Search<'_> {
 
 /// What the fields of a tool show, without their content.
 #[derive(Default)]
-struct ToolOutline {
+struct ToolOutline<'a> {
+    tool_type: Cow<'a, str>,
     /// The kind by its `type`, if it has one.
     typed: Option<ToolKind>,
     is_advisor: bool,
@@ -276,8 +293,8 @@ struct ToolOutline {
     max_tokens: Option<u64>,
 }
 
-impl ToolOutline {
-    fn of(tool: &str) -> Self {
+impl<'a> ToolOutline<'a> {
+    fn of(tool: &'a str) -> Self {
         let mut outline = Self::default();
         for (name, value) in json::members(tool).filter(|(_, value)| *value != "null") {
             outline.has_model |= name == "model";
@@ -290,6 +307,7 @@ impl ToolOutline {
                 outline.is_advisor |= tool_type.starts_with("advisor");
                 // The upstream may read any of several types, so the most costly one applies.
                 outline.typed = outline.typed.max(Some(kind_of(&tool_type)));
+                outline.tool_type = tool_type;
             }
         }
         outline

@@ -124,7 +124,8 @@ impl Demand {
         let guessed = parts.files().saturating_add(guessed_text);
 
         Self {
-            prompt,
+            // With `reserve: bound`, a prompt that is never reported is charged its floor too.
+            prompt: if is_strict { prompt.max(prompts.floor) } else { prompt },
             known_prompt,
             floor: prompts.floor,
             parts,

@@ -89,6 +89,14 @@ fn a_guess_never_makes_a_request_too_large() {
 }
 
 #[test]
+fn the_guess_for_an_unknown_models_image_makes_no_request_too_large() {
+    let request = Request::chat(json!({"messages": [{"content": [{"type": "image_url", "image_url": {"url": "u"}}]}]}));
+    let meter = meter(Reserve::Bound, 20_000).of_model(&crate::layer::parts::name_for_rules("prod", true));
+    let for_caller = Demand::new((&request.call, &request.prompts), [&meter]).alone(capacity(20_000));
+    assert_eq!([request.at(&meter), for_caller.amount(Unit::Tokens)], [20_000; 2]);
+}
+
+#[test]
 fn what_the_model_is_known_to_read_can_be_too_large() {
     let tools = Request::chat(json!({"tools": [{"type": "function", "function": {"name": "word ".repeat(9_000)}}]}));
     for reserve in [Reserve::Auto, Reserve::Bound] {

@@ -43,6 +43,8 @@ pub struct Prompts {
     /// The parts of that guess which are for the text in unknown fields, and for hosted tools.
     guessed_text: u64,
     pub(super) guessed_for_tools: u64,
+    /// Whether a deployment's guess of the tokens of an image is left out too.
+    is_without_guesses: bool,
     /// See [`Prompt::fingerprint`].
     pub(super) fingerprint: u32,
     /// The least that is reserved as the bound, if the limit has room for it. It is not part of the bounds.
@@ -198,6 +200,7 @@ impl Prompts {
             bytes: known(self.bytes),
             o200k: self.o200k.map(known),
             cl100k: self.cl100k.map(known),
+            is_without_guesses: true,
             guessed: 0,
             guessed_text: 0,
             guessed_for_tools: 0,
@@ -228,6 +231,7 @@ impl Prompts {
     /// Returns the bound for a deployment with this tokenizer and image token rule. The caller's model name may imply a
     /// different rule, so the larger result applies.
     pub(in crate::layer) fn bound(&self, tokenizer: Tokenizer, image_tokens: ImageTokens) -> u64 {
+        let image_tokens = if self.is_without_guesses { image_tokens.unless_guessed() } else { image_tokens };
         let allowance = |rule| self.images.tokens(rule).saturating_add(self.pdfs.allowance(rule));
         // The stored bounds already include `named`, so only the excess of the deployment's own rule is added.
         let named = allowance(self.image_tokens);

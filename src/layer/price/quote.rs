@@ -13,10 +13,10 @@ use super::list::PriceList;
 use super::rates::{Part, Price, SearchFee};
 use super::reported::{Reported, ToolUse};
 use super::tier::Tier;
-use super::tools::{self, IMAGE, IMAGE_TOKENS, StreamedImages, Tool};
+use super::tools::{IMAGE, IMAGE_TOKENS, OfferedTools, StreamedImages, Tool};
 use crate::Usd;
 use crate::layer::dialect::prompt_size::{FIRST_DENSITIES, Kind};
-use crate::layer::dialect::tools::{Source, other_models};
+use crate::layer::dialect::tools::{self, OtherModels};
 use crate::layer::dialect::{Bulk, CacheUse, Call, Other, Report, Usage};
 use crate::layer::estimate::demand::Demand;
 use crate::layer::estimate::meter::Meter;
@@ -46,6 +46,8 @@ pub struct Quote {
     asked: Details,
     /// The other models that it lets the upstream run.
     others: Vec<String>,
+    /// The largest `max_tokens` that another model has of its own, or 0.
+    others_cap: u64,
     /// Its hosted tools that may run a model.
     tools: Vec<Tool>,
     images: StreamedImages,
@@ -53,6 +55,8 @@ pub struct Quote {
     events: u8,
     /// The upper bound of the prompt's tokens.
     pub(in crate::layer) prompt: u64,
+    /// That bound without what is guessed.
+    known_prompt: u64,
     /// The tokenizer's count of them, or else an estimate from the prompt's size.
     pub(in crate::layer) likely_prompt: u64,
     /// The part of that which is estimated from the bytes of files, and may be far too high.
@@ -92,8 +96,14 @@ impl Quote {
             return Err(Blocked::UnpricedEndpoint);
         }
 
-        let others = other_models(body, bulk).into_iter().filter(|model| model.source != Source::Tool);
-        let others = Vec::from_iter(others.map(|model| model.name));
+        let mut other_models = OtherModels::default();
+        let mut offered = OfferedTools::default();
+        tools::search(body, bulk, &mut |found| {
+            other_models.add(&found);
+            offered.add(&found);
+        });
+
+        let others = other_models.names;
         let may_cost = |parts: &[Part]| prices.own.has_any(parts) || !others.is_empty() || prices.is_router();
         let prices_long_cache = may_cost(&[Part::CacheWrite1h, Part::CacheWrite12h]);
         let prices_audio = may_cost(&[Part::AudioInput, Part::VideoInput, Part::AudioOutput]);
@@ -118,11 +128,13 @@ impl Quote {
         Ok(Self {
             asked,
             others,
-            tools: if path == "/responses" { tools::of_request(body, bulk) } else { Vec::new() },
+            others_cap: other_models.max_tokens,
+            tools: offered.tools,
             images: StreamedImages::default(),
             reported: before_response(&prices.own, asked),
             events: 0,
             prompt: demand.prompt,
+            known_prompt: demand.known_prompt,
             likely_prompt,
             of_files: likely_prompt.saturating_sub(without_files),
             least_prompt: demand.least_count,
@@ -164,14 +176,28 @@ impl Quote {
         !self.others.is_empty()
     }
 
-    /// Returns the most that the request can cost with this many output tokens per choice.
+    /// Returns the most that the request is known to cost with this many output tokens per choice.
     pub(super) fn upper_bound(&self, cap: u64) -> Usd {
-        let output = cap.saturating_mul(self.choices);
+        self.bound_with(self.known_prompt, cap)
+    }
+
+    /// Like [`Quote::upper_bound`], with what is guessed: input that the request does not show, and its tools' models.
+    pub(super) fn bound_with_guesses(&self, cap: u64) -> Usd {
+        let output = cap.max(self.others_cap);
+        let of_text = self.tools.iter().filter(|tool| tool.family != IMAGE);
+        let of_text = of_text
+            .map(|tool| self.tool_price(&tool.family, &tool.model).upper_bound(self.prompt, output, &self.asked));
+        sum(of_text.chain([self.bound_with(self.prompt, cap), self.image_allowance()]))
+    }
+
+    fn bound_with(&self, prompt: u64, cap: u64) -> Usd {
         // The number of searches has no bound.
         let mut asked = self.asked;
         asked.searches.calls = asked.searches.are_offered.into();
-        let own = self.prices.own.upper_bound(self.prompt, output, &asked);
-        sum(self.other_models().map(|model| self.bound_at(model, self.prompt, output)).chain([own]))
+        let own = self.prices.own.upper_bound(prompt, cap.saturating_mul(self.choices), &asked);
+
+        let others_output = cap.max(self.others_cap).saturating_mul(self.choices);
+        sum(self.other_models().map(|model| self.bound_at(model, prompt, others_output)).chain([own]))
     }
 
     /// Returns the most that these tokens can cost at another model.
@@ -180,7 +206,7 @@ impl Quote {
     }
 
     /// Returns the assumed cost of one image, if the request offers the image tool. The number of images has no bound.
-    pub(super) fn image_allowance(&self) -> Usd {
+    fn image_allowance(&self) -> Usd {
         let details = Details { image_output: IMAGE_TOKENS, ..Details::default() };
         let offered = self.tools.iter().filter(|tool| tool.family == IMAGE);
         offered
@@ -401,11 +427,13 @@ impl StoredQuote {
             prices,
             asked,
             others: self.other_models,
+            others_cap: 0,
             tools: self.tools,
             images: StreamedImages::default(),
             reported: Reported { details: asked, ..Reported::default() },
             events: 0,
             prompt: self.prompt,
+            known_prompt: self.prompt,
             likely_prompt: self.prompt,
             of_files: 0,
             least_prompt: 0,

@@ -215,7 +215,11 @@ impl BudgetPayer {
         ahead: &Precedence,
     ) -> Result<(BudgetPermit, Overtaking), Blocked> {
         let caller = &self.account.0;
-        let most = quote.upper_bound(quote.known_cap().unwrap_or(quote.cap));
+        let cap = quote.known_cap().unwrap_or(quote.cap);
+        // A guess is reserved as far as it fits. With `reserve: bound` it must fit, unless it exceeds the whole budget.
+        let wanted = quote.bound_with_guesses(cap);
+        let required_guess = if quote.is_strict { wanted.min(self.part(1)) } else { Usd::default() };
+        let most = quote.upper_bound(cap).max(required_guess);
         let has_bound = quote.known_cap().is_some() || quote.is_strict;
         let least = if has_bound { most } else { self.least_without_bound(quote).min(most) };
         // An estimate needs the turn, which only a ticket can take.
@@ -250,8 +254,6 @@ impl BudgetPayer {
             repay(caller, ticket).await.map_err(in_debt)?;
         }
 
-        // The cost of an image is a guess, so it is reserved only as far as it fits.
-        let wanted = Usd::from_micros(most.micros().saturating_add(quote.image_allowance().micros()));
         let (denied, is_behind_older) = match overtake(most) {
             Ok(overtaking) => match self.acquire_between(least, wanted).await {
                 Ok(permit) => {

@@ -1,4 +1,4 @@
-//! The hosted tools of the Responses API, some of which run a model of their own.
+//! The hosted tools that run a model of their own.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use crate::layer::dialect::Bulk;
+use crate::layer::dialect::tools::{Found, Source};
 
 /// The family of the tool `image_generation`, whose usage is reported as `image_gen`.
 pub(super) const IMAGE: &str = "image";
@@ -34,19 +34,39 @@ pub(super) fn family(name: &str) -> &str {
     name.split('_').next().unwrap_or(name)
 }
 
-/// Returns the tools of a request that make images or name a model.
-pub(super) fn of_request(body: &[u8], bulk: &Bulk) -> Vec<Tool> {
-    #[derive(Deserialize)]
-    struct Request<'a> {
-        #[serde(borrow)]
-        tools: &'a RawValue,
-    }
-
-    let Ok(Request { tools }) = serde_json::from_slice(body) else { return Vec::new() };
-    of_list(bulk.resolve(tools.get()).unwrap_or(tools.get()))
+/// The tools of a request that make images or name a model.
+#[derive(Debug, Default)]
+pub(super) struct OfferedTools {
+    pub(super) tools: Vec<Tool>,
+    /// The family of the latest tool.
+    family: String,
+    /// Whether the last of `tools` is the latest tool, and has no model yet.
+    awaits_model: bool,
 }
 
-/// As [`of_request`], for the value of `tools` in a request or a response.
+impl OfferedTools {
+    pub(super) fn add(&mut self, found: &Found<'_>) {
+        let model = match found {
+            Found::Tool(_, tool_type) => {
+                family(tool_type).clone_into(&mut self.family);
+                self.awaits_model = false;
+                (self.family == IMAGE).then(String::new)
+            }
+            Found::Model(model) => (model.source == Source::Tool).then(|| model.name.clone()),
+        };
+        let Some(model) = model else { return };
+
+        if self.awaits_model {
+            self.tools.pop();
+        }
+        self.awaits_model = model.is_empty() && self.tools.len() < MAX_KEPT;
+        if self.tools.len() < MAX_KEPT {
+            self.tools.push(Tool { family: self.family.clone(), model });
+        }
+    }
+}
+
+/// Returns the tools in a response's `tools` that make images or name a model.
 pub(super) fn of_list(json: &str) -> Vec<Tool> {
     #[derive(Deserialize)]
     struct Entry {

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::*;
-use crate::layer::dialect::tools::{Source, Tools, forbidden_tool_model, other_models};
+use crate::layer::dialect::tools::{OtherModels, Tools, forbidden_tool_model};
 
 fn tools(body: &Value) -> [u64; 3] {
     let Tools { own, small, hosted } = Tools::of(&request::fields(&body.to_string().into()).unwrap());
@@ -49,7 +49,6 @@ fn a_model_is_found_wherever_a_tool_can_be_defined() {
         let escaped = inline(&tool).to_string().replace(r#""definition""#, r#""d\u0065finition""#);
         for body in bodies.iter().map(Value::to_string).chain([escaped]) {
             assert_eq!(forbidden(&body).as_deref(), Some("dear"), "{body}");
-            assert_eq!(other_models(&body.clone().into(), &Bulk::default())[0].name, "dear", "{body}");
         }
     }
 }
@@ -74,9 +73,7 @@ fn a_model_keeps_its_own_maximum_and_only_a_fallbacks_raises_the_requests() {
     body["tools"] = json!([{"type": "advisor_1", "model": "a", "max_tokens": 9_000}]);
     body["fallbacks"] = json!([{"model": "b", "max_tokens": 8_000}, "c"]);
 
-    let found = other_models(&body.to_string().into(), &Bulk::default());
-    let found = Vec::from_iter(found.iter().map(|model| (&*model.name, model.source, model.max_tokens)));
-    let fallback = Source::Fallback;
-    assert_eq!(found, [("a", Source::Advisor, Some(9_000)), ("b", fallback, Some(8_000)), ("c", fallback, None)]);
+    let others = OtherModels::of(&body.to_string().into(), &Bulk::default());
+    assert_eq!((others.names.concat().as_str(), others.max_tokens), ("abc", 9_000));
     assert_eq!(call(&AnthropicMessages, &body.to_string()).unwrap().cap, Some(8_000));
 }

@@ -11,7 +11,7 @@ use super::Authenticated;
 use crate::config::model::callers::{MODEL_GROUP, ModelLabels};
 use crate::layer::Call;
 use crate::layer::parts::refusal::{self, Refusal};
-use crate::layer::parts::{self, Bulk, MAX_OTHER_MODELS, Outcome, forbidden_tool_model, other_models};
+use crate::layer::parts::{self, Bulk, MAX_OTHER_MODELS, OtherModels, Outcome, forbidden_tool_model};
 use crate::server::auth::url_models::url_models;
 use crate::server::routing::models::Models;
 
@@ -54,9 +54,7 @@ impl Authenticated {
 
         let escaped =
             |model: &str| self.group_of(model, models).filter(|group| self.escapes(model, group, &head.headers));
-        let others = other_models(&call.body, bulk);
-        let has_too_many = others.len() > MAX_OTHER_MODELS;
-        let mut names = Vec::from_iter(others.into_iter().map(|model| model.name));
+        let mut names = OtherModels::of(&call.body, bulk).names;
 
         // The upstream's own choice of fallbacks has an empty name too, and so do LiteLLM's rules, which the proxy applies.
         let is_litellms = || {
@@ -65,7 +63,7 @@ impl Authenticated {
         let is_default =
             || parts::field(&call.body, "fallbacks").is_some_and(|json| json.starts_with('"') || is_litellms());
         // If the other models cannot be determined, the request might use any group.
-        let is_unreadable = has_too_many
+        let is_unreadable = names.len() > MAX_OTHER_MODELS
             || (names.iter().any(String::is_empty) && !is_default())
             || call.other_model_field() == Some("model");
 
