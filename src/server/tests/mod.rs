@@ -280,14 +280,14 @@ fn chat(body: Value, headers: &[(&str, &str)]) -> Request<Body> {
     request("POST", "/v1/chat/completions", headers, body.to_string())
 }
 
-/// Returns a request with a ten-byte prompt, which the stub counts as ten tokens. It reserves 10 tokens for the text, 4
-/// for the role, 11 for the chat template and 100 for the output.
+/// Returns a request with a ten-byte prompt, which the stub counts as ten tokens. It reserves [`PROMPT`] for the
+/// prompt and 100 for the output.
 fn hello() -> Value {
     json!({"model": "m", "messages": [{"role": "user", "content": "0123456789"}], "max_tokens": 100})
 }
 
-/// The prompt's part of [`hello`]'s reservation.
-const PROMPT: u64 = 25;
+/// The bound of [`hello`]'s prompt, which is the floor for a short prompt without tools.
+const PROMPT: u64 = 256;
 
 fn streaming() -> Value {
     let mut body = hello();
