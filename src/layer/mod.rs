@@ -75,10 +75,10 @@ pub use tokenizer::Tokenizer;
 #[doc(hidden)]
 pub mod parts {
     pub use super::date::parse_go_duration;
-    #[cfg(feature = "server")]
     pub use super::dialect::name_for_rules;
     #[cfg(feature = "server")]
     pub(crate) use super::dialect::native::embeddings::with_model_in_batch;
+    #[cfg(feature = "server")]
     pub use super::dialect::native::{NativeApi, Operation};
     #[cfg(feature = "server")]
     pub(crate) use super::dialect::tools::{MAX_OTHER_MODELS, OtherModels, forbidden_tool_model};
