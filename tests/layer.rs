@@ -39,13 +39,13 @@ mod layer {
     mod routes;
 }
 
-const LIMIT: u64 = 1_000;
+const LIMIT: u64 = 10_000;
 /// Long enough not to end during a test.
 const WINDOW: Duration = Duration::from_secs(100 * 86_400);
 const CHAT: &str = r#"{"model":"m","max_tokens":100,"messages":[{"role":"user","content":"hello"}]}"#;
 const STREAM: &str = r#"{"model":"m","max_tokens":100,"stream":true,"messages":[{"role":"user","content":"hello"}]}"#;
-/// The prompt's upper bound: the bytes of "user" and "hello", plus 8 tokens per message and 3 per prompt.
-const PROMPT: u64 = 4 + 5 + 8 + 3;
+/// The prompt's upper bound, which for so short a prompt is the floor that leaves room for a chat template.
+const PROMPT: u64 = 256;
 
 /// A mock service that counts its requests and responds with a fixed body, in chunks.
 #[derive(Clone)]
@@ -124,7 +124,7 @@ async fn response_is_charged_its_reported_usage() {
     let limit = bound(OpenAiChat, handle.clone());
     let (status, headers, body) = send(&limit, &model, CHAT).await;
     assert_eq!((status, used(&handle)), (StatusCode::OK, PROMPT + 100));
-    assert_eq!(headers["x-ratelimit-limit-tokens"], "1000");
+    assert_eq!(headers["x-ratelimit-limit-tokens"], "10000");
     assert_eq!(headers["x-ratelimit-remaining-tokens"], (LIMIT - PROMPT - 100).to_string().as_str());
     assert_eq!(text(body).await, NON_STREAMING[0]);
     assert_eq!(used(&handle), 11);
@@ -156,7 +156,7 @@ async fn dropped_non_streaming_response_keeps_its_reservation() {
 
 #[tokio::test]
 async fn rejected_requests_do_not_reach_the_service() {
-    let large = r#"{"model":"m","max_tokens":2000,"messages":[{"role":"user","content":"hello"}]}"#;
+    let large = r#"{"model":"m","max_tokens":20000,"messages":[{"role":"user","content":"hello"}]}"#;
     let (handle, model) = (handle(), Model::new("application/json", &NON_STREAMING));
     let limit = bound(OpenAiChat, handle.clone());
     let (status, headers, body) = send(&limit, &model, large).await;

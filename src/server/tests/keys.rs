@@ -144,15 +144,15 @@ async fn rejection_names_the_callers_limit_but_not_its_key() {
 
 #[tokio::test]
 async fn unused_tokens_are_refunded_to_the_caller() {
-    let bench = bench("callers: [{ each: user, limits: [{ unit: tokens, amount: 300, window: 60s }] }]").await;
+    let bench = bench("callers: [{ each: user, limits: [{ unit: tokens, amount: 900, window: 60s }] }]").await;
     let response = bench.chat(hello(), &[AS_ALICE]).await;
     let remaining =
         |response: &TestResponse| response.header("x-ratelimit-remaining-tokens").unwrap().parse::<u64>().unwrap();
     assert_eq!(response.status, 200);
     let used = bench.tokens();
     let next = bench.chat(hello(), &[AS_ALICE]).await;
-    assert!(remaining(&next) < 300 - used, "the second request is still reserved when its headers are written");
-    let users = bench.limiter.callers("user", [Quota::tokens(300).per_minute()]).unwrap();
+    assert_eq!(remaining(&next), 900 - used - (PROMPT + 100), "it is still reserved when its headers are written");
+    let users = bench.limiter.callers("user", [Quota::tokens(900).per_minute()]).unwrap();
     assert_eq!(users.caller(["alice"]).standings()[0].used, 2 * used);
 }
 
@@ -196,7 +196,7 @@ async fn request_rejected_by_the_deployment_costs_the_caller_nothing() {
     let bench = bench("callers: [{ each: user, limits: [{ unit: requests, amount: 50, window: 60s }] }]").await;
     let mut refused = 0;
     for _ in 0..12 {
-        refused += u32::from(status(&bench, &[AS_ALICE]).await == 429);
+        refused += u32::from(status(&bench, &[AS_ALICE, ("x-stub-completion-tokens", "10")]).await == 429);
     }
     assert_eq!(refused, 2);
     let limits = bench.limiter.callers("user", [Quota::requests(50).per_minute()]).unwrap();

@@ -15,10 +15,10 @@ use super::callers::rest;
 const ALICE: &[(&str, &str)] = &[("x-api-key", "alice")];
 const BOB: &[(&str, &str)] = &[("x-api-key", "bob")];
 
-/// Returns a request of about `bytes` bytes with a short prompt.
+/// Returns a request of about `bytes` bytes with a short prompt and a short output.
 fn padded(bytes: usize) -> Value {
     let mut body = hello();
-    body["user"] = json!("x".repeat(bytes));
+    (body["user"], body["max_tokens"]) = (json!("x".repeat(bytes)), json!(10));
     body
 }
 

@@ -55,7 +55,14 @@ async fn start_with(
             Ok(TokioIo::new(ours))
         })
     }));
-    let bench = Bench::with(Extra { client: Some(&client), ..extra }).await;
+
+    // A request that hangs stays charged, so the token limit has room for all that the request limit admits.
+    let limits = "[{ unit: tokens, amount: 10000, window: 60s }, { unit: requests, amount: 10, window: 60s }]";
+    let text = format!(
+        "deployments:\n  - {{ id: a, model: m, upstream: 'STUB/v1', reserve: bound, limits: {limits}, {} }}\n{}",
+        extra.deployment, extra.more,
+    );
+    let bench = Bench::with_stub(stub().await, &text, Extra { client: Some(&client), ..extra });
     bench.limiter.with_ledger(|ledger, _| ledger.drive());
     bench
 }

@@ -159,10 +159,14 @@ async fn each_operation_is_renamed_and_charged_its_usage() {
         ("claude", "/v1/models/m:rawPredict", claude, turn, "/anthropic/models/claude:rawPredict"),
     ] {
         let deployment = &format!("upstream_model: {name}, default_max_tokens: 9");
-        let bench = Bench::with(Extra { upstream: Some(&url), deployment, ..Extra::default() }).await;
+        let extra = Extra { upstream: Some(&url), deployment, ..Extra::default() };
+        let bench = Bench::with(extra).await;
         let response = post(&bench, path, &body, &[("x-reply", reply)]).await;
         assert!(response.header("x-sent").is_some_and(|it| it.contains(sent)), "{path}: {:?}", response.headers);
         assert_eq!((bench.tokens(), bench.telemetry.unmetered.list(|_, _| ()).len()), (7, 0), "{path}");
+
+        // An agent's request reserves all of so small a limit, so it needs an unused one.
+        let bench = Bench::with(extra).await;
         post(&bench, path, &body, &[("x-reply", "{}")]).await;
         assert!(path.ends_with(&bench.telemetry.unmetered.list(|[_, path], _| path)[0][1..]), "{path}");
         assert!(bench.chat(hello(), &[]).await.text.contains("does not translate"));

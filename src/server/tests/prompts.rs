@@ -10,8 +10,8 @@ fn words(model: &str, count: usize) -> Value {
 #[cfg(feature = "tokenizer")]
 #[tokio::test]
 async fn a_prompt_of_a_known_model_is_bounded_by_its_tokens() {
-    // A short prompt, and one that is too long to be tokenized inline.
-    for count in [100, 600] {
+    // A prompt just above the floor, and one that is too long to be tokenized inline.
+    for count in [280, 600] {
         for (deployment, status) in [
             ("tokenizer: o200k", StatusCode::OK),
             ("tokenizer: cl100k", StatusCode::OK),

@@ -15,7 +15,7 @@ const KEYS: [&str; 2] = [
 
 /// A token costs a millionth of a dollar, so the two limits are equal.
 const LIMITS: [&str; 2] =
-    ["limits: [{ unit: tokens, amount: 1000, window: 60s }]", "limits: [{ unit: usd, amount: 0.001, window: 1d }]"];
+    ["limits: [{ unit: tokens, amount: 10000, window: 60s }]", "limits: [{ unit: usd, amount: 0.01, window: 1d }]"];
 
 type Pending<'a> = Pin<Box<dyn Future<Output = Response<Body>> + 'a>>;
 
@@ -64,13 +64,13 @@ async fn status(request: Pending<'_>) -> u16 {
 async fn a_queued_request_holds_nothing_and_waits_for_its_callers_refunds_at_its_turn() {
     for limit in LIMITS {
         let (bench, slot) = start(limit).await;
-        let queued = queue(send(&bench, "alice", "busy", [900, 10]));
-        let running = send(&bench, "alice", "impatient", [900, 10]).await;
+        let queued = queue(send(&bench, "alice", "busy", [9_000, 10]));
+        let running = send(&bench, "alice", "impatient", [9_000, 10]).await;
         assert_eq!(running.status(), 200, "{limit}");
         drop(slot);
         let queued = queue(queued);
         assert_eq!(bench.requests(), 0, "it holds none of the deployment's quota");
-        assert_eq!(status(send(&bench, "bob", "busy", [900, 10])).await, 200);
+        assert_eq!(status(send(&bench, "bob", "busy", [9_000, 10])).await, 200);
         TestResponse::of(running).await;
         assert_eq!(status(queued).await, 200, "{limit}");
     }
@@ -82,29 +82,29 @@ async fn a_caller_queues_no_more_than_its_limit_but_can_still_send() {
         let (bench, _slot) = start(limit).await;
         let mut queued = Vec::new();
         let rejection = loop {
-            let mut request = send(&bench, "alice", "busy", [20, 20]);
+            let mut request = send(&bench, "alice", "busy", [200, 200]);
             match (&mut request).now_or_never() {
                 Some(response) => break TestResponse::of(response).await,
                 None => queued.push(request),
             }
-            assert!(queued.len() <= 1_000 / 20, "{limit}");
+            assert!(queued.len() <= 10_000 / 200, "{limit}");
         };
-        assert!(queued.len() as u64 >= 1_000 / (20 + PROMPT), "{limit}");
+        assert!(queued.len() as u64 >= 10_000 / (200 + PROMPT), "{limit}");
         assert!(rejection.status == 429 && rejection.text.contains("queued requests"), "{}", rejection.text);
-        let _other_caller = queue(send(&bench, "bob", "busy", [20, 20]));
+        let _other_caller = queue(send(&bench, "bob", "busy", [200, 200]));
         queued.pop();
-        let _in_its_place = queue(send(&bench, "alice", "busy", [20, 20]));
-        assert_eq!(status(send(&bench, "alice", "free", [20, 20])).await, 200);
+        let _in_its_place = queue(send(&bench, "alice", "busy", [200, 200]));
+        assert_eq!(status(send(&bench, "alice", "free", [200, 200])).await, 200);
     }
 }
 
 #[tokio::test]
 async fn a_new_request_waits_for_its_callers_refunds_until_the_limit_is_spent() {
-    for (limit, (output, expected)) in LIMITS.into_iter().flat_map(|it| [(it, (10, 200)), (it, (900, 429))]) {
+    for (limit, (output, expected)) in LIMITS.into_iter().flat_map(|it| [(it, (10, 200)), (it, (9_000, 429))]) {
         let (bench, _slot) = start(limit).await;
-        let running = send(&bench, "alice", "free", [900, output]).await;
-        assert_eq!(status(send(&bench, "alice", "impatient", [900, 10])).await, 429);
-        let queued = queue(send(&bench, "alice", "free", [900, 10]));
+        let running = send(&bench, "alice", "free", [9_000, output]).await;
+        assert_eq!(status(send(&bench, "alice", "impatient", [9_000, 10])).await, 429);
+        let queued = queue(send(&bench, "alice", "free", [9_000, 10]));
         TestResponse::of(running).await;
         assert_eq!(status(queued).await, expected, "{limit}");
     }
@@ -128,7 +128,7 @@ async fn a_queued_request_is_sent_to_the_new_upstream_and_keeps_its_callers_slot
 #[tokio::test]
 async fn a_reload_applies_removed_keys_and_new_limits_to_queued_requests() {
     let (bench, _slot) = start("max_parallel_requests: 9").await;
-    let [alice, bob] = ["alice", "bob"].map(|key| queue(send(&bench, key, "busy", [2_000, 10])));
+    let [alice, bob] = ["alice", "bob"].map(|key| queue(send(&bench, key, "busy", [20_000, 10])));
     load(&bench, LIMITS[0], &KEYS[1..]);
     assert_eq!([status(alice).await, status(bob).await], [401, 429]);
 }
@@ -137,17 +137,17 @@ async fn a_reload_applies_removed_keys_and_new_limits_to_queued_requests() {
 async fn a_refund_goes_to_the_oldest_request_that_can_use_it() {
     for limit in LIMITS {
         let (bench, _slot) = start(limit).await;
-        let long = send(&bench, "alice", "free", [500, 10]).await;
-        let short = send(&bench, "alice", "free", [300, 10]).await;
-        let large = queue(send(&bench, "alice", "free", [800, 10]));
-        let small = queue(send(&bench, "alice", "free", [300, 10]));
+        let long = send(&bench, "alice", "free", [5_000, 10]).await;
+        let short = send(&bench, "alice", "free", [3_000, 10]).await;
+        let large = queue(send(&bench, "alice", "free", [8_000, 10]));
+        let small = queue(send(&bench, "alice", "free", [3_000, 10]));
         TestResponse::of(short).await;
-        assert_eq!(status(send(&bench, "alice", "impatient", [300, 10])).await, 429, "{limit}");
+        assert_eq!(status(send(&bench, "alice", "impatient", [3_000, 10])).await, 429, "{limit}");
         assert_eq!(status(send(&bench, "alice", "impatient", [10, 10])).await, 200, "it fits beside the older one");
         assert_eq!(status(small).await, 200, "{limit}");
         TestResponse::of(long).await;
-        assert_eq!(status(send(&bench, "alice", "impatient", [300, 10])).await, 429, "{limit}");
-        assert_eq!(status(send(&bench, "bob", "impatient", [800, 10])).await, 200);
+        assert_eq!(status(send(&bench, "alice", "impatient", [3_000, 10])).await, 429, "{limit}");
+        assert_eq!(status(send(&bench, "bob", "impatient", [8_000, 10])).await, 200);
         assert_eq!(status(large).await, 200, "{limit}");
     }
 }

@@ -110,7 +110,7 @@ async fn compressed_body_is_rejected() {
 async fn exhausted_limit_returns_retry_after() {
     let bench = Bench::new().await;
     let mut body = hello();
-    body["max_tokens"] = json!(900);
+    body["max_tokens"] = json!(925 - PROMPT);
     bench.chat(body.clone(), &[("x-stub-fault", "no-usage")]).await;
     let before = (bench.tokens(), bench.requests());
     let response = bench.chat(body, &[]).await;

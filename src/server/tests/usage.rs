@@ -87,9 +87,9 @@ async fn garbage_passes_and_keeps_its_reservation() {
 #[tokio::test]
 async fn usage_above_the_reservation_is_charged() {
     let bench = Bench::new().await;
-    let used = [("x-stub-prompt-tokens", "300"), THIRTY];
+    let used = [("x-stub-prompt-tokens", "500"), THIRTY];
     bench.chat(hello(), &used).await;
-    assert_eq!(bench.tokens(), 330);
+    assert_eq!(bench.tokens(), 530);
 }
 
 #[tokio::test]
@@ -112,13 +112,13 @@ async fn full_deployment_overflows_to_the_next() {
     let more = "  - { id: b, model: m, upstream: 'STUB/v1', reserve: bound, limits: [{ unit: tokens, amount: 1000, window: 60s }] }\n";
     let bench = Bench::with(Extra { more, ..Extra::default() }).await;
     let mut body = hello();
-    body["max_tokens"] = json!(900);
+    body["max_tokens"] = json!(600);
     let keep = [("x-stub-fault", "no-usage")];
     for _ in 0..2 {
         assert_eq!(bench.chat(body.clone(), &keep).await.status, StatusCode::OK);
     }
-    assert_eq!(bench.tokens(), PROMPT + 900);
-    assert_eq!(bench.limiter.handle("b").unwrap().standings()[0].used, PROMPT + 900);
+    assert_eq!(bench.tokens(), PROMPT + 600);
+    assert_eq!(bench.limiter.handle("b").unwrap().standings()[0].used, PROMPT + 600);
     assert_eq!(bench.chat(body, &keep).await.status, StatusCode::TOO_MANY_REQUESTS);
 }
 

@@ -5,9 +5,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::*;
 use crate::Claim;
 
-fn capped(tokens: u64) -> Request<Body> {
+/// Returns a request whose bound is this many tokens.
+fn reserving(tokens: u64) -> Request<Body> {
     let mut body = hello();
-    body["max_tokens"] = json!(tokens);
+    body["max_tokens"] = json!(tokens - PROMPT);
     chat(body, &[("x-stub-completion-tokens", "10")])
 }
 
@@ -15,8 +16,8 @@ fn capped(tokens: u64) -> Request<Body> {
 async fn full(more: &str) -> (Bench, Response<Body>) {
     let bench = Bench::with(Extra { more, ..Extra::default() }).await;
     bench.limiter.with_ledger(|ledger, _| ledger.drive());
-    let first = bench.send(capped(900)).await;
-    assert_eq!((first.status(), bench.tokens()), (StatusCode::OK, 900 + PROMPT));
+    let first = bench.send(reserving(925)).await;
+    assert_eq!((first.status(), bench.tokens()), (StatusCode::OK, 925));
     (bench, first)
 }
 
@@ -24,7 +25,7 @@ async fn full(more: &str) -> (Bench, Response<Body>) {
 async fn request_waits_for_a_sufficient_refund() {
     let (bench, first) = full("").await;
     // `biased` polls in order, so the second request starts waiting before the first response is read.
-    let (second, first) = tokio::join!(biased; bench.send(capped(100)), TestResponse::of(first));
+    let (second, first) = tokio::join!(biased; bench.send(reserving(300)), TestResponse::of(first));
     let second = TestResponse::of(second).await;
     assert_eq!([first.status, second.status], [StatusCode::OK; 2]);
     assert!(second.header("x-quotum-wait-ms").is_some(), "{:?}", second.headers);
@@ -34,7 +35,7 @@ async fn request_waits_for_a_sufficient_refund() {
 #[tokio::test]
 async fn request_that_refunds_cannot_satisfy_is_rejected_immediately() {
     let (bench, first) = full("").await;
-    let refused = TestResponse::of(bench.send(capped(970)).await).await;
+    let refused = TestResponse::of(bench.send(reserving(995)).await).await;
     assert_eq!(refused.status, StatusCode::TOO_MANY_REQUESTS, "{}", refused.text);
     assert_eq!((refused.header("x-quotum-wait-ms"), TestResponse::of(first).await.status), (None, StatusCode::OK));
 }
@@ -46,7 +47,7 @@ async fn waiting_request_is_not_sent_if_a_pause_starts() {
         bench.limiter.handle("a").unwrap().pause(FixedClock.now().plus(std::time::Duration::from_secs(10)));
         TestResponse::of(first).await
     };
-    let (second, _) = tokio::join!(biased; bench.send(capped(700)), pauses);
+    let (second, _) = tokio::join!(biased; bench.send(reserving(725)), pauses);
     assert!(second.headers().contains_key("x-quotum-wait-ms"));
     assert_eq!((second.status(), bench.tokens()), (StatusCode::TOO_MANY_REQUESTS, 20));
 }
@@ -58,7 +59,7 @@ async fn token_counting_bypasses_the_wait_queue() {
         assert!(bench.limiter.handle("a").unwrap().try_acquire(Claim::NOTHING).is_ok());
         TestResponse::of(first).await
     };
-    let (second, _) = tokio::join!(biased; bench.send(capped(700)), counts);
+    let (second, _) = tokio::join!(biased; bench.send(reserving(725)), counts);
     assert_eq!(second.status(), StatusCode::OK);
 }
 
@@ -67,7 +68,7 @@ async fn request_waits_only_if_no_other_deployment_admits_it() {
     let other =
         "  - { id: b, model: m, order: 2, upstream: 'STUB/v1', limits: [{ unit: tokens, amount: 1000, window: 60s }] }";
     let (bench, _first) = full(other).await;
-    let second = TestResponse::of(bench.send(capped(100)).await).await;
+    let second = TestResponse::of(bench.send(reserving(300)).await).await;
     assert_eq!((second.status, second.header("x-quotum-wait-ms")), (StatusCode::OK, None));
     assert_eq!(bench.limiter.handle("b").unwrap().standings()[0].used, 20);
 }
@@ -79,8 +80,8 @@ async fn request_waits_at_the_deployment_that_will_have_capacity() {
         let bench = Bench::with(Extra { more: other, ..Extra::default() }).await;
         bench.limiter.with_ledger(|ledger, _| ledger.drive());
         bench.limiter.handle(used_up).unwrap().try_acquire(Claim::tokens(1_000)).unwrap().start();
-        let first = bench.send(capped(900)).await;
-        let (second, _) = tokio::join!(biased; bench.send(capped(700)), TestResponse::of(first));
+        let first = bench.send(reserving(925)).await;
+        let (second, _) = tokio::join!(biased; bench.send(reserving(725)), TestResponse::of(first));
         assert_eq!(second.status(), StatusCode::OK, "{used_up}");
     }
 }
