@@ -12,7 +12,7 @@ use super::json::{self, Text};
 use super::plain::Saving;
 use super::prompt::Prompt;
 use super::text::TextBytes;
-use super::{BadRequest, Bulk, Call, Dialect, Estimate, Event, ReadUsage, Report, request};
+use super::{BadRequest, Bulk, Call, Dialect, Estimate, Event, ReadUsage, Report, output_size, request};
 use crate::layer::tokenizer::Tokenizer;
 
 /// Upper bound on the tokens that the prompt template adds to each item: role, separators and a name.
@@ -31,7 +31,7 @@ impl Estimate for OpenAiResponses {
         let fields = request::resolved(&body, bulk)?;
         let model = request::model(&fields)?;
         request::flag(fields.get("stream"), "stream")?;
-        let output = request::output(&fields, 1)?;
+        let output = output_size::parse(&fields, 1)?;
 
         let prompt = prompt(&fields)?
             .with_inputs(1)
@@ -186,7 +186,7 @@ mod tests {
     #[test]
     fn server_side_history_counts_as_the_default_size() {
         let asked = call(r#"{"model":"m","input":"","previous_response_id":"resp_1"}"#).unwrap();
-        assert_eq!(asked.prompt, UNSEEN_TOKENS + 16);
+        assert_eq!(asked.prompt, UNSEEN_TOKENS + 16 + r#""resp_1""#.len() as u64);
     }
 
     #[test]

@@ -52,9 +52,11 @@ async fn callers_and_deployments_are_charged_alike() {
             let rig = Rig::with(&first, "model: spare", PLENTY).await;
             assert_eq!((rig.send(&[ALICE, ("x-a", status)]).await, rig.take()), (200, "ab".into()));
             let [caller, deployments] = charged(&rig);
-            assert_eq!((caller, caller[0]), (deployments, 2), "{provider}, {status}");
+            // A 500 costs the caller at least the prompt's bound, even if the provider counts less on arrival.
+            let tokens = if status == "500" { deployments[1].max(PROMPT + 10) } else { deployments[1] };
+            assert_eq!((caller, deployments[0]), ([2, tokens], 2), "{provider}, {status}");
             if provider == "none" {
-                assert_eq!(caller[1], if status == "500" { PROMPT + 10 } else { 10 }, "{status}");
+                assert_eq!(deployments[1], if status == "500" { PROMPT + 10 } else { 10 }, "{status}");
             }
         }
     }

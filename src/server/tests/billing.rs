@@ -74,7 +74,7 @@ async fn another_model_needs_a_price_and_costs_its_bound_without_final_usage() {
     let rejection = bench.chat(with(streaming(), json!({"models": ["unknown"]})), &headers).await;
     assert_eq!(rejection.error()["code"], "model_not_priced");
     bench.chat(with(streaming(), json!({"models": ["large"]})), &headers).await;
-    assert_eq!(bench.spent_by_alice().await, (PROMPT + 100) * 11);
+    assert_eq!(bench.spent_by_alice().await, (PROMPT_WITHOUT_FLOOR + 100) * 11);
 }
 
 #[tokio::test]
@@ -176,7 +176,8 @@ async fn a_stream_without_usage_pays_for_the_searches_that_it_showed() {
     );
     let body = json!({"model": "m", "input": "a", "max_output_tokens": 1, "tools": [{"type": "web_search"}]});
     TestResponse::of(bench.send(request("POST", "/v1/responses", &[("x-reply", event)], body.to_string())).await).await;
-    assert_eq!(bench.spent("a") / 1_000, 1);
+    // A search costs 1,000 millionths of a dollar, and each of the 4,096 tokens that are assumed for its results one.
+    assert_eq!((bench.spent("a") - 4_096) / 1_000, 1);
 }
 
 impl Bench {

@@ -262,7 +262,8 @@ async fn a_response_without_usage_is_not_free() {
     let bench = serving(&[deployment("a", "m", &fields).replace("STUB", &base)]).await;
     bench.give_users(&budget(1.0));
     bench.chat(hello(), &[AS_ALICE]).await;
-    assert_eq!((bench.spent("a"), bench.spent_by_alice().await), (PROMPT + 1_000, PROMPT + 1_000));
+    let bound = PROMPT_WITHOUT_FLOOR + 1_000;
+    assert_eq!((bench.spent("a"), bench.spent_by_alice().await), (bound, bound));
 }
 
 #[tokio::test]

@@ -93,7 +93,7 @@ impl Tenants {
     }
 }
 
-/// Returns a request whose prompt has an upper bound of `bytes + 15` tokens.
+/// Returns a request whose prompt has an upper bound of `bytes + 15` tokens, apart from the floor.
 fn ask(bytes: usize, max_tokens: Option<u64>) -> Value {
     json!({"model": "m", "messages": [{"role": "user", "content": "x".repeat(bytes)}], "max_tokens": max_tokens})
 }
@@ -194,8 +194,13 @@ async fn another_callers_long_response_changes_no_reservation() {
 
 #[tokio::test]
 async fn concurrent_requests_without_max_tokens_fit_under_a_small_limit() {
-    let tenants = Tenants::new("unit: tokens, amount: 4000, window: 60s", "").await;
-    assert_eq!(tenants.at_once(&ask(10, None), (10, 100)).await, 18);
+    let limit = "unit: tokens, amount: 4000, window: 60s";
+    // Each reserves 200 tokens for its output. Only `prevent` adds the floor of the prompt's bound.
+    for (overruns, expected) in [("repay", 19), ("prevent", 9)] {
+        let tenants = Tenants::new(limit, "").await;
+        tenants.load_with(limit, overruns);
+        assert_eq!(tenants.at_once(&ask(10, None), (10, 100)).await, expected, "{overruns}");
+    }
 }
 
 #[tokio::test]
@@ -219,8 +224,8 @@ async fn unreported_output_is_charged_at_its_upper_bound() {
         ("no-usage", true, 4_025),
         ("gzip", false, 4_025),
         ("cut", false, 4_025),
-        ("cut", true, 4_025),
-        ("error-event", true, 4_025),
+        ("cut", true, PROMPT + 4_000),
+        ("error-event", true, PROMPT + 4_000),
         ("hang", false, 4_025),
         ("500", false, 25),
     ] {
@@ -245,9 +250,11 @@ async fn disconnect_charges_the_caller_the_upper_bound_unless_it_stops_a_stream(
         ("/v1/responses", json!({"input": "hello", "max_output_tokens": 4_000})),
         ("/v1/messages", json!({"messages": messages, "max_tokens": 4_000})),
     ] {
+        // Plain completions have no chat template, and so no floor.
+        let with_floor = if path == "/v1/completions" { 4_005..4_100 } else { PROMPT + 4_000..PROMPT + 4_001 };
         for (stream, fields, expected) in [
             (false, "", 4_005..4_100),
-            (true, "reserve: bound", 4_005..4_100),
+            (true, "reserve: bound", with_floor),
             (true, "upstream_model: gpt-4o", 1..100),
         ] {
             (body["model"], body["stream"]) = (json!("m"), json!(stream));
@@ -265,7 +272,7 @@ async fn disconnect_charges_the_deployment_the_maximum_output() {
     for (cap, output) in [(2_000_000_000, 128_000), (32_000, 32_000)] {
         let tenants = Tenants::new(LIMIT, "reserve: learned").await;
         drop(tenants.start("alice", &ask(10, Some(cap)), (10, 10)).await);
-        assert_eq!(tenants.bench.tokens(), 25 + output);
+        assert_eq!(tenants.bench.tokens(), PROMPT + output);
     }
 }
 
@@ -297,12 +304,13 @@ async fn status_500_charges_the_prompt_bound_and_503_the_estimate() {
 #[tokio::test]
 async fn slow_start_lowers_reservations_only_in_short_windows_and_without_max_tokens() {
     let with_daily = format!("{LIMIT} }}, {{ unit: tokens, amount: 60000, window: 1d");
-    // Without slow start, about 19 requests of 1,025 tokens fit the minute. The day alone has room for 20 of 3,025.
+    // Without slow start, 15 requests of 1,256 tokens fit the minute. The day alone has room for 18 of 3,256.
+    // One more may reserve an estimate, except with `reserve: bound`.
     for (limit, fields, max_tokens, expected) in [
         (LIMIT, "", None, 30..=30),
         (&with_daily, "", None, 19..=22),
-        (LIMIT, "", Some(1_000), 18..=20),
-        (LIMIT, "reserve: bound, default_max_tokens: 1000", None, 18..=20),
+        (LIMIT, "", Some(1_000), 16..=16),
+        (LIMIT, "reserve: bound, default_max_tokens: 1000", None, 15..=15),
     ] {
         let tenants = Tenants::new(limit, fields).await;
         for _ in 0..15 {

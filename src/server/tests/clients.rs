@@ -8,7 +8,7 @@ use axum::routing::post;
 
 #[tokio::test]
 async fn every_path_prefix_reaches_the_same_endpoint() {
-    let bench = Bench::with(Extra { credentials: &["right"], ..Extra::default() }).await;
+    let bench = Bench::with(Extra { credentials: &["right"], token_limit: Some(10_000), ..Extra::default() }).await;
     for base in ["/v1", "", "/anthropic/v1", "/openai/v1", "/openai"] {
         let path = format!("{base}/chat/completions?api-version=2024-10-21");
         let sent = request("POST", &path, &[("api-key", "right"), TEN_TOKENS], hello().to_string());
@@ -238,7 +238,7 @@ async fn unrelated_error_that_echoes_stream_options_does_not_disable_them() {
         false => (StatusCode::OK, format!("data: {body}\n\n")),
     };
     let base = upstream(Router::new().fallback(response)).await;
-    let bench = Bench::with(Extra { upstream: Some(&base), ..Extra::default() }).await;
+    let bench = Bench::with(Extra { upstream: Some(&base), token_limit: Some(10_000), ..Extra::default() }).await;
     let options = json!({"include_usage": true});
     for (path, field, value) in [
         ("/v1/chat/completions", "tool_choice", json!("mistake")),

@@ -48,7 +48,9 @@ async fn deployments_are_still_tried_when_there_is_no_alternative() {
 #[tokio::test]
 async fn shared_cooldown_needs_failures_from_several_callers() {
     let callers = ["first", "second"].map(|key| ("x-api-key", key));
-    let extra = Extra { more: &more(&["500"]), credentials: &["first", "second"], ..Extra::default() };
+    // Each failure costs its prompt, which must not use up the failing deployment's limit.
+    let failing = more(&["500"]).replace("amount: 1000,", "amount: 10000,");
+    let extra = Extra { more: &failing, credentials: &["first", "second"], ..Extra::default() };
     let bench = Bench::with(extra).await;
     let first = statuses(&bench, 10, &callers[..1]).await;
     assert_eq!(first.iter().filter(|status| **status == 500).count(), 3, "{first:?}");

@@ -36,6 +36,12 @@ fn output(path: &str) -> u64 {
     if path == "/v1/embeddings" { 0 } else { 30 }
 }
 
+/// Returns what the floor adds to the charge for a stream that ends early. Plain completions have no chat template, and
+/// Anthropic's streams begin by reporting their prompt.
+fn added_by_floor(path: &str) -> u64 {
+    if matches!(path, "/v1/completions" | "/v1/messages") { 0 } else { PROMPT - PROMPT_WITHOUT_FLOOR }
+}
+
 #[tokio::test]
 async fn every_endpoint_settles_what_it_used() {
     for (path, body) in endpoints().into_iter().chain(streams()) {
@@ -70,7 +76,9 @@ async fn a_prompt_of_every_kind_is_within_its_bound() {
         let response = bench.post(path, &body, &[("x-stub-fault", "no-usage"), THIRTY]).await;
         assert_eq!(response.status, StatusCode::OK);
         let reserved = bench.tokens() - if output(path) == 0 { 0 } else { 100 };
-        assert!((10..=40).contains(&reserved), "{path}: {reserved}");
+        let has_template = !matches!(path, "/v1/completions" | "/v1/embeddings");
+        let expected = if has_template { PROMPT..=PROMPT } else { 10..=40 };
+        assert!(expected.contains(&reserved), "{path}: {reserved}");
     }
 }
 
@@ -128,7 +136,7 @@ async fn stream_with_an_error_event_is_charged_prompt_and_partial_output() {
         let response = bench.post(path, &body, &[("x-stub-fault", "error-event"), THIRTY]).await;
         assert!(response.text.contains("error"), "{path}");
         // Thirty output words of five bytes each, plus a ten-byte prompt and its chat template.
-        assert!((160..=200).contains(&bench.tokens()), "{path}: {}", bench.tokens());
+        assert!((160..=200).contains(&(bench.tokens() - added_by_floor(path))), "{path}: {}", bench.tokens());
     }
 }
 
@@ -140,7 +148,7 @@ async fn cut_stream_ends_with_an_error_event_in_the_apis_format() {
         let cut = [THIRTY, ("x-stub-fault", "cut"), ("x-stub-body-ms", "100")];
         let response = bench.post(path, &body, &cut).await;
         assert!(response.broke_off, "{path}");
-        assert!((10..300).contains(&bench.tokens()), "{path}: {}", bench.tokens());
+        assert!((10..300).contains(&(bench.tokens() - added_by_floor(path))), "{path}: {}", bench.tokens());
         let (name, last) = response.text.trim_end().rsplit_once("data: ").unwrap();
         let last: Value = serde_json::from_str(last).unwrap();
         match path {
@@ -163,7 +171,7 @@ async fn disconnect_is_charged_in_every_dialect() {
         stream.frame().await.unwrap().unwrap();
         assert!(bench.tokens() >= 110, "{path}");
         drop(stream);
-        assert!((10..110).contains(&bench.tokens()), "{path}: {}", bench.tokens());
+        assert!((10..110).contains(&(bench.tokens() - added_by_floor(path))), "{path}: {}", bench.tokens());
         assert_eq!(bench.requests(), 1, "{path}");
     }
 }

@@ -178,7 +178,8 @@ async fn the_upstream_sees_its_own_key_and_never_the_callers() {
 
 #[tokio::test]
 async fn each_upstream_outcome_is_counted_once() {
-    let bench = Bench::with(Extra { deployment: "timeouts: { first_byte: 1s }", ..Extra::default() }).await;
+    let extra = Extra { deployment: "timeouts: { first_byte: 1s }", token_limit: Some(10_000), ..Extra::default() };
+    let bench = Bench::with(extra).await;
     let count = async |outcome: &str| {
         let line = format!(r#"quotum_upstream_responses_total{{deployment="a",outcome="{outcome}"}} "#);
         bench.metrics().await.lines().find_map(|text| text.strip_prefix(&line)?.parse::<u64>().ok())

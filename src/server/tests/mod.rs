@@ -87,6 +87,8 @@ impl Clock for FixedClock {
 struct Extra<'a> {
     /// Fields of the deployment.
     deployment: &'a str,
+    /// The deployment's limit on tokens a minute, instead of 1,000.
+    token_limit: Option<u64>,
     /// Further deployments.
     more: &'a str,
     /// Fields of the `proxy` section.
@@ -119,8 +121,8 @@ impl Bench {
     async fn with(extra: Extra<'_>) -> Self {
         let stub = stub().await;
         let upstream = extra.upstream.map_or_else(|| format!("{stub}/v1"), str::to_owned);
-        let limits =
-            "limits: [{ unit: tokens, amount: 1000, window: 60s }, { unit: requests, amount: 10, window: 60s }]";
+        let tokens = format!("{{ unit: tokens, amount: {}, window: 60s }}", extra.token_limit.unwrap_or(1_000));
+        let limits = format!("limits: [{tokens}, {{ unit: requests, amount: 10, window: 60s }}]");
         // Default to `reserve: bound`, so that a reservation depends only on the request.
         let reserve = if extra.deployment.contains("reserve:") { "" } else { "reserve: bound, " };
         let text = format!(
@@ -288,6 +290,9 @@ fn hello() -> Value {
 
 /// The bound of [`hello`]'s prompt, which is the floor for a short prompt without tools.
 const PROMPT: u64 = 256;
+
+/// That bound without the floor: 10 tokens for the text, 4 for the role and 11 for the framing.
+const PROMPT_WITHOUT_FLOOR: u64 = 25;
 
 fn streaming() -> Value {
     let mut body = hello();
