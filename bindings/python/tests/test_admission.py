@@ -8,10 +8,12 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from admission import Upstream, through_callback, through_proxy
+from admission import MESSAGES, Upstream, through_callback, through_proxy
 
 VARIABLES = {"KIND": "sliding", "WAIT": "5s", "SECONDS": "0.5", "BETA": "0.1", "NAME": "shared", "ONE": "1", "ZERO": "0"}
 SMALL, LARGE = {"max_tokens": 10}, {"max_tokens": 5_000}
+# With every tokenizer, this prompt's bound is above the floor of 256 tokens.
+LONG_MESSAGES = [{"role": "user", "content": MESSAGES[0]["content"] * 10}]
 
 
 @dataclass
@@ -49,13 +51,14 @@ def invalid(problem, **terms):
     return str(terms), Case([entry("a", terms, tpm=600_000)], problem=problem)
 
 
-def charges(charged, request, then=None, **terms):
+def charges(charged, request, then=None, is_short=False, **terms):
     """Two requests: the first shows a reservation, and the second also what the first was settled at.
 
-    The prompt's bound is 159 tokens in bytes, and its usage 10.
+    A prompt's bound is 1,455 tokens in bytes, and its usage 10. With `is_short`, the first one's is below the floor.
     """
-    requests = [request, then or request]
-    return f"{terms} {request}", Case([entry("a", terms, tpd=10_000_000)], ["a", "a"], requests, charged=charged)
+    requests = [request | {"messages": MESSAGES if is_short else LONG_MESSAGES}, (then or request) | {"messages": LONG_MESSAGES}]
+    case = Case([entry("a", terms, tpd=10_000_000)], ["a", "a"], requests, charged=charged)
+    return f"{terms} {request}{' short' if is_short else ''}", case
 
 
 def priorities(reserved, classes, default=None, problem="", **limits):
@@ -117,16 +120,18 @@ TERMS = [
     invalid("weights.cached_input: 2 is not a weight", weights={"cached_input": 2}),
     invalid("weights.input: is an unknown field", weights={"input": 1}),
     ("terms that are not a map", Case([entry("a", "sliding", tpm=1_000)], problem="has no terms")),
-    charges([169, 189], SMALL),
-    charges([77, 97], SMALL, tokenizer="cl100k"),
-    charges([61, 81], SMALL, tokenizer="o200k"),
-    charges([859, 870], {}, reserve="bound", default_max_tokens=700),
-    charges([4_255, 9_265], LARGE, reserve="learned"),
-    charges([259, 367], SMALL, weights={"output": 10, "cached_input": 0.5}),
-    charges([169, 185], SMALL, provider="anthropic"),
+    charges([1_465, 1_485], SMALL),
+    charges([266, 1_485], SMALL, is_short=True),
+    charges([536, 556], SMALL, tokenizer="cl100k"),
+    charges([367, 387], SMALL, tokenizer="o200k"),
+    charges([2_155, 2_166], {}, reserve="bound", default_max_tokens=700),
+    charges([956, 2_166], {}, is_short=True, reserve="bound", default_max_tokens=700),
+    charges([5_551, 10_561], LARGE, reserve="learned"),
+    charges([1_555, 1_663], SMALL, weights={"output": 10, "cached_input": 0.5}),
+    charges([1_465, 1_481], SMALL, provider="anthropic"),
     # A second large request would get slow start's surcharge or not, depending on the milliseconds since the first.
-    charges([5_159, 548 + 169], LARGE | {"stop": "x"}, then=SMALL),
-    charges([5_159, 58 + 169], LARGE | {"stop": "x"}, then=SMALL, unreported="counted"),
+    charges([6_455, 937 + 1_465], LARGE | {"stop": "x"}, then=SMALL),
+    charges([6_455, 447 + 1_465], LARGE | {"stop": "x"}, then=SMALL, unreported="counted"),
 ]
 
 PRIORITIES = [

@@ -60,11 +60,11 @@ def callback(monkeypatch):
     callback.pod.leave()
 
 
-def filtered(callback, **request: Any) -> Any:
+def filtered(callback, messages: list[Any] = MESSAGES, **request: Any) -> Any:
     """Asks the filter for all deployments that the router has."""
     kwargs = {"max_tokens": 300, **request}
     deployments = list(callback.router.model_list)
-    return asyncio.run(callback.hooks.async_filter_deployments("gpt", deployments, MESSAGES, kwargs))
+    return asyncio.run(callback.hooks.async_filter_deployments("gpt", deployments, messages, kwargs))
 
 
 def called(callback, deployment: dict[str, Any], **request: Any) -> None:
@@ -115,12 +115,27 @@ def test_text_that_is_a_number_is_one(callback):
     assert used(callback, "one") > 300
 
 
+@pytest.mark.parametrize("name", ["previous_response_id", "conversation"])
+def test_a_stored_conversation_reserves_its_assumed_size(callback, name):
+    one = a_deployment("one", {"quotum": {"reserve": "bound", "tokenizer": "bytes"}}, tpm=100_000)
+    callback.router.model_list = [one]
+
+    def reserved(**fields: Any) -> int:
+        before = used(callback, "one")
+        called(callback, one, messages=None, input="word " * 100, max_output_tokens=300, **fields)
+        return used(callback, "one") - before
+
+    filtered(callback)
+    assert reserved(**{name: "id"}) - reserved() == 4_096 + len('"id"')
+
+
 def test_terms_that_change_count_from_the_next_request_on(callback):
     callback.router.model_list = [a_deployment("one", tpm=10_000)]
-    filtered(callback)
+    messages = [{"role": "user", "content": "word " * 400}]
+    filtered(callback, messages)
     before = used(callback, "one")
     callback.router.model_list = [a_deployment("one", {"quotum": {"tokenizer": "bytes", "edge": 0.0, "reserve": "bound"}}, tpm=10_000)]
-    filtered(callback)
+    filtered(callback, messages)
     # By its bytes the prompt counts more.
     assert used(callback, "one") - before > before
 
@@ -162,10 +177,10 @@ def parked(callback) -> int:
 
 
 def burst(callback, count: int) -> int:
-    """Sends so many requests at once, which reserve over 300 tokens and use 100, and returns how many are served."""
+    """Sends so many requests at once, which reserve 326 tokens and use 100, and returns how many are served."""
 
     async def one(all_have_asked: asyncio.Future[None]) -> bool:
-        data = {"model": "gpt", "messages": MESSAGES, "max_tokens": 300}
+        data = {"model": "gpt", "messages": MESSAGES, "max_tokens": 70}
         await callback.hooks.async_pre_call_hook(SimpleNamespace(), None, data, "acompletion")
         while True:
             try:
@@ -177,7 +192,7 @@ def burst(callback, count: int) -> int:
                 if refusal.num_retries == 0:
                     return False
         await all_have_asked
-        usage = {"usage": {"prompt_tokens": 10, "completion_tokens": 90}}
+        usage = {"usage": {"prompt_tokens": 50, "completion_tokens": 50}}
         await callback.hooks.async_post_call_success_deployment_hook({}, usage, "acompletion")
         return True
 
@@ -222,10 +237,10 @@ def test_a_request_that_must_not_wait_is_refused_at_once(callback, terms, router
     callback.router.model_list = [a_deployment(number, about, tpm=5_000) for number in "ab"]
     # Both are full of requests whose answers would give most of it back.
     for deployment in callback.router.model_list * 15:
-        called(callback, deployment, max_tokens=300)
+        called(callback, deployment, max_tokens=70)
 
     async def request() -> None:
-        data = {"model": "gpt", "messages": MESSAGES, "max_tokens": 300, **asked}
+        data = {"model": "gpt", "messages": MESSAGES, "max_tokens": 70, **asked}
         await callback.hooks.async_pre_call_hook(SimpleNamespace(), None, data, "acompletion")
         asking = asyncio.create_task(callback.hooks.async_filter_deployments("gpt", callback.router.model_list, MESSAGES, data))
         await asyncio.to_thread(until, lambda: asking.done() or parked(callback))
@@ -280,7 +295,7 @@ def test_the_hooks_of_a_request_cost_little_beside_litellm_itself(callback, coun
 
 def test_a_router_that_answers_nothing_costs_a_word_and_no_request(callback, caplog, monkeypatch):
     """As a LiteLLM of the future may be: the limits are held all the same."""
-    only = a_deployment("one", tpm=1_000)
+    only = a_deployment("one", tpm=1_500)
     monkeypatch.setattr(quotum._private, "router", lambda: object())
     questions = (quotum._private.deployments, quotum._private.deployment, quotum._private.picks_by_weight)
     for question in questions:
@@ -292,7 +307,7 @@ def test_a_router_that_answers_nothing_costs_a_word_and_no_request(callback, cap
     assert asked(max_tokens=300) == [only]
     called(callback, only, max_tokens=300)
     assert used(callback, "one") > 300
-    with pytest.raises(litellm.RateLimitError, match=r"Request too large for gpt \(deployment one\) on tokens per 60s: Limit 1000, Requested 2\d{3}\."):
+    with pytest.raises(litellm.RateLimitError, match=r"Request too large for gpt \(deployment one\) on tokens per 60s: Limit 1500, Requested 2\d{3}\."):
         asked(max_tokens=2_000)
     assert caplog.text.count("is not as quotum knows it") == len(questions)
 

@@ -124,7 +124,7 @@ def gateway(monkeypatch):
 @pytest.mark.parametrize("accounts", [["chat"], ["east", "west"]], ids=len)
 def test_a_burst_that_fits_its_model_is_served_despite_a_small_fallback(gateway, accounts, how, strategy):
     terms = {"reserve": "bound", "wait": 40}
-    entries = [gateway.entry(account, "chat", terms, tpd=3_200 // len(accounts)) for account in accounts]
+    entries = [gateway.entry(account, "chat", terms, tpd=4_800 // len(accounts)) for account in accounts]
     gateway.route(*entries, gateway.entry("spare", terms=terms, rpd=2), fallbacks=TO_SPARE, routing_strategy=strategy)
 
     async def main():
@@ -304,17 +304,18 @@ def test_a_queued_request_moves_on_from_a_removed_deployment(gateway):
     assert gateway.received[2:] == ["west"]
 
 
-def caller(*kinds):
-    """Returns a caller with 1,200 tokens a day in each kind of limit, which covers the reservations of two requests."""
-    amounts = {"tokens_per_unit": 1_200, "window_size": 86_400}
+def caller(*kinds, tokens=1_200):
+    """Returns a caller with these tokens a day in each kind of limit. The default covers two requests' estimates."""
+    amounts = {"tokens_per_unit": tokens, "window_size": 86_400}
     return SimpleNamespace(limits=[{"key": kind, "value": "one", "rate_limit": amounts} for kind in kinds])
 
 
-@pytest.mark.parametrize("kinds", [["team"], ["team_itpm", "team_otpm"]], ids=len)
-def test_queued_requests_leave_their_callers_tokens_to_others_and_wait_for_them_at_their_turn(gateway, kinds):
+# Each limit holds two bounds of 256 input and 500 output tokens.
+@pytest.mark.parametrize(("kinds", "tokens"), [(["team"], 1_700), (["team_itpm", "team_otpm"], 1_200)], ids=str)
+def test_queued_requests_leave_their_callers_tokens_to_others_and_wait_for_them_at_their_turn(gateway, kinds, tokens):
     bound = {"reserve": "bound"}
     gateway.route(gateway.entry("other", terms=bound, rpd=50), gateway.entry("chat", terms=ONE_SLOT | bound))
-    who = caller(*kinds)
+    who = caller(*kinds, tokens=tokens)
 
     async def main():
         [running], queued = await gateway.fill("chat"), await gateway.queue(gateway.ask(who=who))

@@ -120,8 +120,8 @@ def test_what_is_reserved_is_the_prompts_bound_and_the_cap(pod):
         slow = {**use(50, 120), "x-stub-first-byte-ms": "2000"}
         answer = pool.submit(pod.proxy.post, "/v1/chat/completions", CHAT, **slow)
         until(lambda: pod.status()["pod"]["open"] == 1, what="the reservation")
-        # 14 bytes of text, a little for the message, and the cap.
-        assert 314 <= net() - before <= 345
+        # A short prompt's bound of 256 tokens, and the cap.
+        assert net() - before == 556
         assert answer.result().status_code == 200
     assert pod.charged("gpt") - before == 170
 
@@ -197,7 +197,7 @@ def test_every_retry_of_a_failing_upstream_is_charged_with_its_prompt(pod):
     attempts = len(pod.stub.ledger()) - sent
     assert attempts >= 2
     assert pod.charged("gpt", "requests") - requests == attempts
-    assert 0 < pod.charged("gpt") - before <= attempts * 60
+    assert pod.charged("gpt") - before == attempts * 256
 
 
 def test_a_fallback_is_charged_where_it_went_and_nothing_where_nobody_listens(pod):
