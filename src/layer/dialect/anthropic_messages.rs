@@ -11,7 +11,7 @@ use super::extras::Extras;
 use super::fields::Fields;
 use super::prompt::Prompt;
 use super::text::TextBytes;
-use super::{BadRequest, Bulk, Call, Dialect, Estimate, Event, ReadUsage, Report, Tally, json, request};
+use super::{BadRequest, Bulk, Call, Dialect, Estimate, Event, ReadUsage, Report, Tally, json, output_size, request};
 use crate::layer::refusal::{self, Family};
 
 /// Upper bound on the tokens that the prompt template adds to each message.
@@ -35,7 +35,7 @@ impl Estimate for AnthropicMessages {
         let model = request::model(&fields)?;
         let is_reported_early = request::flag(fields.get("stream"), "stream")?;
         // `max_tokens: 0` is allowed. Such a request only caches the prompt.
-        let output = request::output(&fields, 0)?;
+        let output = output_size::parse(&fields, 0)?;
 
         let prompt = prompt(&fields)?
             .with_inputs(1)

@@ -19,6 +19,7 @@ mod openai_completions;
 mod openai_embeddings;
 mod openai_responses;
 mod other;
+mod output_size;
 mod pdf;
 mod plain;
 mod prompt;

@@ -15,7 +15,7 @@ use super::fields::Fields;
 use super::plain::Saving;
 use super::prompt::Prompt;
 use super::text::TextBytes;
-use super::{BadRequest, Bulk, Call, Dialect, Estimate, Event, ReadUsage, Report, request};
+use super::{BadRequest, Bulk, Call, Dialect, Estimate, Event, ReadUsage, Report, output_size, request};
 use crate::layer::tokenizer::Tokenizer;
 
 /// Upper bound on the tokens that the chat template adds to each message: role, separators and a name.
@@ -37,7 +37,7 @@ impl Estimate for OpenAiChat {
         let fields = request::resolved(&body, bulk)?;
         let model = request::model(&fields)?;
         let stream = request::flag(fields.get("stream"), "stream")?;
-        let output = request::output(&fields, 1)?;
+        let output = output_size::parse(&fields, 1)?;
 
         let prompt = prompt(&fields)?
             .with_inputs(1)

@@ -9,7 +9,7 @@ use super::json::{Text, Token, Tokens, elements};
 use super::openai_chat::{choices_bytes, chunk};
 use super::plain::Saving;
 use super::prompt::Prompt;
-use super::{BadRequest, Bulk, Call, Dialect, Estimate, Event, ReadUsage, request};
+use super::{BadRequest, Bulk, Call, Dialect, Estimate, Event, ReadUsage, output_size, request};
 use crate::layer::tokenizer::Tokenizer;
 
 /// The tokens that mark the beginning and the end of a text.
@@ -28,7 +28,7 @@ impl Estimate for OpenAiCompletions {
         let fields = request::resolved(&body, bulk)?;
         let model = request::model(&fields)?;
         let stream = request::flag(fields.get("stream"), "stream")?;
-        let output = request::output(&fields, 0)?;
+        let output = output_size::parse(&fields, 0)?;
 
         // The prompt is optional. Without one, the model starts a new document.
         let texts = Texts::of(fields.get("prompt").map_or("\"\"", |prompt| prompt.get()), "prompt", Prompt::of_input)?;

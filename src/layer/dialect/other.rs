@@ -10,7 +10,9 @@ use serde_json::value::RawValue;
 
 use super::fields::Fields;
 use super::prompt::{AUDIO_BYTES_PER_TOKEN, Prompt};
-use super::{BadRequest, Bulk, Call, Dialect, Estimate, Event, ReadUsage, Report, Tally, form, json, request};
+use super::{
+    BadRequest, Bulk, Call, Dialect, Estimate, Event, ReadUsage, Report, Tally, form, json, output_size, request,
+};
 use crate::layer::json_elide::without_bulk;
 use crate::layer::refusal::Family;
 
@@ -94,7 +96,7 @@ impl Other {
         }
 
         let model = request::model(&fields)?;
-        let output = request::output(&fields, 0)?;
+        let output = output_size::parse(&fields, 0)?;
         let prompt = Prompt::of_fields(&fields)
             .ok_or_else(|| BadRequest::new(None, "The body of your request is too deeply nested."))?;
         let prompt =

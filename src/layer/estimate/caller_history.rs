@@ -1,7 +1,8 @@
 //! One caller's own responses, from which its requests are estimated if their overruns are repaid (docs/decisions/0087
 //! and 0093).
 
-use super::prompt_history::{MovingRatio, PromptHistory, PromptParts};
+use super::moving_ratio::MovingRatio;
+use super::prompt_history::{PromptHistory, PromptParts};
 use super::slow_start::RecentResponses;
 use crate::layer::tuning::{
     ASSUMED_HITS, ASSUMED_HITS_PERIOD, CALLER_HISTORY, CALLER_OUTPUT_FACTOR, SUSPENSION_WINDOWS,

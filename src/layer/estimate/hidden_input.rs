@@ -2,7 +2,7 @@
 //!
 //! Invariant: what one set of field names has cost changes no request with another set.
 
-use super::prompt_history::MovingRatio;
+use super::moving_ratio::MovingRatio;
 
 /// How many sets of field names are remembered. Each caller's history has a copy, so it is small.
 const SETS: usize = 4;

@@ -9,6 +9,7 @@ mod hidden_input;
 pub(super) mod history;
 pub(super) mod in_flight;
 pub(super) mod meter;
+mod moving_ratio;
 pub(super) mod prompt_bound;
 pub(super) mod prompt_history;
 mod slow_start;

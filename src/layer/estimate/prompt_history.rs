@@ -3,10 +3,8 @@
 //! Invariant: a prompt teaches only the ratio of its largest part, so cached conversations never make a document cheap.
 
 use super::hidden_input::HiddenInput;
-use crate::layer::tuning::{DENSE_FILE_FACTOR, GUESSED_INPUT_DIVISOR, HISTORY, MIN_HISTORY};
-
-/// The weight that a moving average keeps with each new sample.
-const KEPT: f64 = 1.0 - 1.0 / MIN_HISTORY as f64;
+use super::moving_ratio::{KEPT, MovingRatio};
+use crate::layer::tuning::{DENSE_FILE_FACTOR, GUESSED_INPUT_DIVISOR, HISTORY};
 
 /// When a deployment charges less for a prompt that repeats an earlier one. The most favourable case is the last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,25 +55,6 @@ impl PromptParts {
 
     pub(super) fn all_cached(self) -> u64 {
         self.cached.saturating_add(self.cached_files)
-    }
-}
-
-/// The ratio of two sums over about the last [`MIN_HISTORY`] samples.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct MovingRatio {
-    tokens: f64,
-    size: f64,
-}
-
-impl MovingRatio {
-    pub(super) fn record(&mut self, tokens: u64, size: u64) {
-        *self = Self { tokens: KEPT * self.tokens + tokens as f64, size: KEPT * self.size + size as f64 };
-    }
-
-    /// Returns the tokens for this size, unless there are no samples.
-    pub(super) fn of(self, size: u64) -> Option<u64> {
-        // The epsilon keeps rounding errors from raising the result when all samples are equal.
-        (self.size > 0.0).then(|| (size as f64 * self.tokens / self.size - 1e-6).ceil() as u64)
     }
 }
 
