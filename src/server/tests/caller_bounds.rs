@@ -252,11 +252,9 @@ async fn disconnect_charges_the_caller_the_upper_bound_unless_it_stops_a_stream(
     ] {
         // Plain completions have no chat template, and so no floor.
         let with_floor = if path == "/v1/completions" { 4_005..4_100 } else { PROMPT + 4_000..PROMPT + 4_001 };
-        for (stream, fields, expected) in [
-            (false, "", 4_005..4_100),
-            (true, "reserve: bound", with_floor),
-            (true, "upstream_model: gpt-4o", 1..100),
-        ] {
+        for (stream, fields, expected) in
+            [(false, "", 4_005..4_100), (true, "reserve: bound", with_floor), (true, "upstream_model: gpt-4o", 1..100)]
+        {
             (body["model"], body["stream"]) = (json!("m"), json!(stream));
             let tenants = Tenants::new(LIMIT, fields).await;
             let response = tenants.bench.send(request("POST", path, &[("x-api-key", "alice")], body.to_string())).await;
