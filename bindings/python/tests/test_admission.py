@@ -56,7 +56,10 @@ def charges(charged, request, then=None, is_short=False, **terms):
 
     A prompt's bound is 1,455 tokens in bytes, and its usage 10. With `is_short`, the first one's is below the floor.
     """
-    requests = [request | {"messages": MESSAGES if is_short else LONG_MESSAGES}, (then or request) | {"messages": LONG_MESSAGES}]
+    requests = [
+        request | {"messages": MESSAGES if is_short else LONG_MESSAGES},
+        (then or request) | {"messages": LONG_MESSAGES},
+    ]
     case = Case([entry("a", terms, tpd=10_000_000)], ["a", "a"], requests, charged=charged)
     return f"{terms} {request}{' short' if is_short else ''}", case
 

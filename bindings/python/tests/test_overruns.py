@@ -82,7 +82,8 @@ USUAL, BY_MODEL = "default_estimated_output_tokens", "default_estimated_output_t
     [
         ({USUAL: 7_000}, {BY_MODEL: {"m": 100}}, 4),
         ({USUAL: 100, BY_MODEL: {"m": "9000"}}, None, 3),
-        ({USUAL: "many", BY_MODEL: {"other": 100}}, {USUAL: 950}, 30),
+        # With `prevent`, the prompt reserves its floor of 256 tokens.
+        ({USUAL: "many", BY_MODEL: {"other": 100}}, {USUAL: 950}, {"repay": 30, "prevent": 24}),
         ({USUAL: 90_000}, None, 1),
     ],
     ids=str,
@@ -99,7 +100,7 @@ def test_a_declared_output_is_reserved(start, monkeypatch, overruns, of_key, of_
         asyncio.run(callback.async_pre_call_hook(key, None, request, "acompletion"))
 
     in_a_window_with(5.0)
-    for _ in range(admitted):
+    for _ in range(admitted[overruns] if isinstance(admitted, dict) else admitted):
         reserve()
     with pytest.raises(litellm.RateLimitError):
         reserve()
