@@ -428,7 +428,8 @@ def test_the_documented_examples_run(stub, tmp_path):
     assert examples
     for example in examples:
         environment = {**os.environ, "OPENAI_BASE_URL": stub.base, "OPENAI_API_KEY": "test"}
-        subprocess.run([sys.executable, "-c", example.replace("/tmp/", f"{tmp_path}/")], check=True, env=environment)
+        command = [sys.executable, "-c", example.replace("/tmp/", f"{tmp_path}/")]
+        subprocess.run(command, check=True, env=environment, cwd=tmp_path)
 
 
 def test_no_sdk_is_imported():
