@@ -11,6 +11,9 @@ use crate::harness::fleet::{Fleet, LIMIT, free_ports};
 use crate::harness::system::{FULL_DISK, OTHER_LOOPBACK};
 use crate::harness::{Folder, LOOPBACK, PORT_IN_USE, Pod, TIMEOUT, quotum, send, until};
 
+/// The bound of the request that `Pod::serves` sends. A limit is used up when less than that is left.
+const RESERVED: u64 = 256 + 20;
+
 fn peer(pod: &Pod, id: &str) -> Value {
     let status = pod.status();
     let peer = status["peers"].as_array().unwrap().iter().find(|peer| peer["replica"] == id);
@@ -29,7 +32,7 @@ fn three_pods_enforce_one_limit_as_counted_by_the_upstream() {
     fleet.exhaust();
     let count = fleet.upstream_tokens();
     assert!(count <= LIMIT, "{count}");
-    assert!(count >= LIMIT * 97 / 100, "{count}");
+    assert!(count > LIMIT - RESERVED, "{count}");
     let response = fleet.pods[0].chat("");
     assert!(response.starts_with("HTTP/1.1 429") && response.contains("x-quotum-refused-by: quotum"), "{response}");
     for pod in &fleet.pods {
@@ -98,7 +101,9 @@ fn killed_pod_is_reported_and_replaced_while_the_others_serve() {
 
 #[test]
 fn killed_fleet_resumes_from_its_persisted_state() {
-    let mut fleet = Fleet::start_with(&[LIMIT; 3], "gossip: { lost_pods: keep }\nnode: { state_dir: '{state}' }\n");
+    // A crash can also cost four requests, so those must be less than an eighth of a share.
+    let limit = 6 * LIMIT;
+    let mut fleet = Fleet::start_with(&[limit; 3], "gossip: { lost_pods: keep }\nnode: { state_dir: '{state}' }\n");
     for (number, pod) in fleet.pods.iter().enumerate() {
         assert!((0..10 * (number + 1)).all(|_| pod.serves()));
     }
@@ -115,9 +120,9 @@ fn killed_fleet_resumes_from_its_persisted_state() {
     }
     fleet.exhaust();
     let count = fleet.upstream_tokens();
-    assert!(count <= LIMIT, "{count}");
+    assert!(count <= limit, "{count}");
     assert!(
-        count >= before + (LIMIT - before) * 2 / 3,
+        count >= before + (limit - before) * 2 / 3,
         "each of the two crashes should cost only an eighth of the remaining quota: {count}"
     );
     assert_eq!(fleet.run(0).err(), Some(PORT_IN_USE), "the state directory should be locked");
@@ -154,7 +159,7 @@ fn foreign_datagrams_are_counted_by_reason_and_have_no_effect() {
     }
     fleet.exhaust();
     let count = fleet.upstream_tokens();
-    assert!((LIMIT * 97 / 100..=LIMIT).contains(&count), "{count}");
+    assert!((LIMIT - RESERVED + 1..=LIMIT).contains(&count), "{count}");
     let log = fleet.log(0);
     assert!(log.contains("a frame was thrown away"), "the dropped frame should be logged: {log}");
 }
@@ -339,7 +344,7 @@ fn sigterm_drains_streams_hands_over_rights_and_notifies_peers() {
     until("the remaining pod owns all unspent quota", || pod.metric(spendable) == (LIMIT - 30 - 30 - 95) as f64);
     fleet.exhaust();
     let count = fleet.upstream_tokens();
-    assert!((LIMIT * 97 / 100..=LIMIT).contains(&count), "{count}");
+    assert!((LIMIT - RESERVED + 1..=LIMIT).contains(&count), "{count}");
 }
 
 #[test]
@@ -426,7 +431,7 @@ fn gossip_key_is_rotated_while_serving_and_never_exposed() {
     }
     fleet.exhaust();
     let count = fleet.upstream_tokens();
-    assert!((LIMIT * 97 / 100..=LIMIT).contains(&count), "{count}");
+    assert!((LIMIT - RESERVED + 1..=LIMIT).contains(&count), "{count}");
 }
 
 #[test]
@@ -458,12 +463,12 @@ fn stream_is_cut_after_the_drain_timeout_and_rights_are_handed_over() {
     let pod = &fleet.pods[0];
     until("the peer sees the departure", || peer(pod, &id)["gone_from_unix_ms"].is_u64());
     let spendable = r#"quotum_spendable{deployment="a",unit="tokens",window="8640000s"}"#;
-    // The stream's reservation, which is under 250 tokens, stays charged.
-    until("the remaining pod owns the rest of the quota", || pod.metric(spendable) > (LIMIT - 250) as f64);
+    // The stream's reservation, which is 356 tokens, stays charged at most.
+    until("the remaining pod owns the rest of the quota", || pod.metric(spendable) >= (LIMIT - 356) as f64);
 }
 
 #[test]
-fn rolling_replacement_under_load_loses_at_most_2_percent_and_never_overshoots() {
+fn rolling_replacement_under_load_loses_less_than_one_reservation_and_never_overshoots() {
     let mut fleet = Fleet::start(&[LIMIT; 3]);
     // Known limitation: a pod that leaves before its first request never takes its share, so it cannot hand it over and
     // the share is lost for the current window. Send one request to each pod to avoid that.
@@ -501,7 +506,7 @@ fn rolling_replacement_under_load_loses_at_most_2_percent_and_never_overshoots()
     });
     fleet.exhaust();
     let count = fleet.upstream_tokens();
-    assert!((LIMIT * 98 / 100..=LIMIT).contains(&count), "{count}");
+    assert!((LIMIT - RESERVED + 1..=LIMIT).contains(&count), "{count}");
 }
 
 /// Sends a chat request to a pod that may be shutting down. Returns `None` if the connection fails.

@@ -38,7 +38,7 @@ fn served(pod: &Pod, key: &str, max: usize) -> usize {
 #[test]
 fn without_a_guarantee_batch_can_take_the_window_of_a_quiet_class() {
     let pod = start("9");
-    assert_eq!([served(&pod, INTERACTIVE, 3), served(&pod, BATCH, 99), served(&pod, INTERACTIVE, 99)], [3, 56, 0]);
+    assert_eq!([served(&pod, INTERACTIVE, 3), served(&pod, BATCH, 99), served(&pod, INTERACTIVE, 99)], [3, 48, 0]);
 }
 
 #[test]
@@ -46,9 +46,8 @@ fn guaranteed_share_is_enforced_across_a_restart() {
     let mut pod = start("{ weight: 9, guaranteed: 50% }");
     let (_, checked) = combined_output(&mut pod.folder.quotum(&["check-config", "quotum.yaml"]));
     assert!(checked.contains("50% guaranteed to interactive"), "{checked}");
-    // Each class's half of the limit covers 30 requests, but a request reserves more than it uses, so `batch` gets only
-    // 29.
-    assert_eq!([served(&pod, INTERACTIVE, 3), served(&pod, BATCH, 99)], [3, 29]);
+    // Each class's half of the limit covers 30 requests, but a request reserves 276 tokens, so `batch` gets only 21.
+    assert_eq!([served(&pod, INTERACTIVE, 3), served(&pod, BATCH, 99)], [3, 21]);
     pod.signal("TERM");
     assert_eq!(pod.wait_for_exit(), Some(0));
     let pod = Pod::start(&pod.folder, &pod.folder.read("quotum.yaml"), &[]);
@@ -61,7 +60,7 @@ fn a_reload_adds_a_guarantee_and_status_shows_it() {
     assert_eq!(served(&pod, BATCH, 10), 10);
     pod.reload("quotum.yaml", &config("{ weight: 9, guaranteed: 50% }"));
     until("the status shows the guarantee", || pod.status().to_string().contains(r#""guaranteed":900"#));
-    assert_eq!([served(&pod, BATCH, 99), served(&pod, INTERACTIVE, 99)], [19, 30]);
+    assert_eq!([served(&pod, BATCH, 99), served(&pod, INTERACTIVE, 99)], [11, 30]);
     let status = pod.printed_status();
     assert!(status.contains(", 900 guaranteed;"), "{status}");
 }

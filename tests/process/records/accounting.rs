@@ -120,7 +120,7 @@ fn abandoned_request_can_cost_the_deployment_only_its_prompt_but_never_the_calle
     }
     let fields = ["status", "outcome", "input_tokens", "output_tokens", "charged_tokens", "caller_charged_tokens"];
     let charges: Vec<_> = records(&fleet).iter().map(|record| summary(record, &fields)).collect();
-    assert_eq!(charges, ["499 cut 21 100 121 121", "499 cut 21 0 21 121"]);
+    assert_eq!(charges, ["499 cut 256 100 356 356", "499 cut 256 0 256 356"]);
     assert_eq!(
         fleet.pods[0].status()["limits"]
             .as_array()
@@ -128,6 +128,6 @@ fn abandoned_request_can_cost_the_deployment_only_its_prompt_but_never_the_calle
             .iter()
             .map(|it| sum([&it["quotas"][0]], "used"))
             .sum::<u64>(),
-        142
+        356 + 256
     );
 }
