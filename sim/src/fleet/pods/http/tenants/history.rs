@@ -178,7 +178,9 @@ impl<'a> History<'a> {
     /// Returns the most that a pod may reserve each time it sends this request to an upstream.
     pub(super) fn ceiling(&self, id: usize, view: View) -> u64 {
         let request = &self.script.requests[id];
-        amount(view.unit, request.prompt_bound(), request.max_tokens.unwrap_or(view.expected_output) * request.choices)
+        // docs/charging.md gives a short prompt's bound a floor of 256 tokens.
+        let prompt = request.prompt_bound().max(256);
+        amount(view.unit, prompt, request.max_tokens.unwrap_or(view.expected_output) * request.choices)
     }
 
     /// Returns an upper bound on what a request was charged in the time span `view`. That is its usage if it was
