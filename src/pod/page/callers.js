@@ -1,6 +1,7 @@
 // The usage of teams and other callers, one kind at a time.
 
-const HIDDEN_NAMES = "Callers are shown only over a loopback connection, such as kubectl port-forward, or with an operator's credential.";
+// Figures that were loaded longer ago are shown with their age.
+const CURRENT_MS = 10000;
 
 // Returns every kind of caller that has a limit on usage, or has been counted. Teams come first, because they are few.
 function callerKinds(status) {
@@ -9,27 +10,49 @@ function callerKinds(status) {
   return [...new Set(all)].sort((a, b) => rank(b) - rank(a) || a.localeCompare(b, "en"));
 }
 
-function accountRow(account) {
-  return element("li", {}, element("div", { title: account.name }, element("h3", {}, account.name)), element("div", { class: "meters" }, account.limits.map((limit) => meter(account.name, limit))));
+// `answer` is the result of `ask`.
+function ageLine(answer) {
+  const ageMs = Date.now() - answer.loadedAtMs;
+  return ageMs > CURRENT_MS && line("small warning note", `This was loaded ${duration(ageMs)} ago.`);
 }
 
-// `report` is the response of `/budgets` for this kind, if it has arrived.
+// The words that select a caller in a lookup and in `quotum budget`. They have its ids, which every pod knows.
+const selectorOf = (account) => account.each.map((label, index) => `${label}=${account.value[index]}`);
+const linkTo = (account) => `#${encodeURIComponent(selectorOf(account).join(" ")).replaceAll("%3D", "=")}`;
+
+const accountState = (account) => worst([...account.limits.map(meterState), account.rejected > 0 && STATES.rejecting]);
+
+function rejections({ rejected, would_reject: wouldReject }) {
+  return [
+    rejected > 0 && line("small warning", `${plural(rejected, "request")} rejected by this pod in the last 10 to 20 minutes`),
+    wouldReject > 0 && line("small dry", `${plural(wouldReject, "request")} would have been rejected by this pod since it started`),
+  ];
+}
+
+function accountRow(account) {
+  return element("li", {},
+    element("div", { title: account.name }, element("a", { href: linkTo(account) }, element("h3", {}, account.name)), stateTag(accountState(account)), rejections(account)),
+    element("div", { class: "meters" }, account.limits.map((limit) => meter(account.name, limit))));
+}
+
+// `report` is the answer of `/budgets` for this kind, if it has arrived.
 function accounts(status, kind, report) {
   if (!report) return [line("soft note", "Loading …")];
-  if (report.error) return [line("soft note", report.error.code === "invalid_api_key" ? HIDDEN_NAMES : report.error.message)];
-  if (!report.callers.length) return [line("soft note", "The callers file names no such caller, and none has sent a request to this pod yet.")];
+  if (report.error) return [line("soft note", report.error.message)];
+  if (!report.callers.length) return [line("soft note", "This pod knows no such caller yet. Callers are listed once they have sent it a request."), ageLine(report)];
+
   // The pod sorts by long windows, which keeps the order stable. A full short window must not be overlooked, though.
-  const isFull = (account) => account.limits.some((limit) => limit.debt > 0 || percent(reportedUsage(limit), limit.limit) >= 90);
-  const [shown, more] = shortened(`accounts ${kind}`, [...report.callers].sort((a, b) => isFull(b) - isFull(a)), 8);
+  const [shown, more] = shortened(`accounts ${kind}`, worstFirst(report.callers, accountState), 8);
   return [
-    line("small soft", "Closest to a limit first. Callers that only a gateway or a JWT names are listed once this pod has had a request from them."),
+    line("small soft", "Closest to a limit first. A caller that has sent requests only to other pods may be missing, but can be looked up by its id."),
+    ageLine(report),
     livePeers(status).some((peer) => !peer.reachable)
       && line("small warning", "While a pod is unreachable, its latest usage is missing."),
     element("ul", { class: "accounts" }, shown.map(accountRow)),
     shown.some((account) => account.limits.some((limit) => limit.unreported))
       && line("small soft note", "≥ means that another pod holds some of the caller's quota, and has not reported how much of it is used."),
     more,
-    report.callers_omitted > 0 && line("small soft note", `${plural(report.callers_omitted, "more caller")} with lower usage can be looked up by name.`),
+    report.callers_omitted > 0 && line("small soft note", `${plural(report.callers_omitted, "more caller")} with lower usage can be looked up.`),
   ];
 }
 
@@ -41,7 +64,7 @@ function fleetUsage(status, kind, report) {
 function inFlight(status) {
   const row = (kind) => [
     line("note", `${grouped(kind.fleet_in_flight)} in flight in total, up to ${grouped(kind.limit)} for each ${kind.each} `, kind.observed && dryRunTag()),
-    kind.refused_total > 0 && line("small warning", `${plural(kind.refused_total, "request")} rejected by this pod since it started`)];
+    kind.refused_total > 0 && line("small soft", `${plural(kind.refused_total, "request")} rejected by this pod since it started`)];
   return status.caller_slots && [heading("Requests in flight", allPodsTag(status)), status.caller_slots.map(row)];
 }
 
@@ -51,8 +74,8 @@ function podUsage(status, kind) {
   // Envoy's descriptors have no tokens.
   const columns = [["Requests", "requests"], ["Tokens", "tokens"], ["Rejected", "refused_any"]].filter(([, field]) => field !== "tokens" || counts.tokens);
   const [shown, more] = shortened(`busiest ${kind}`, [...counts.busiest].sort((a, b) => b.refused_any - a.refused_any), 10);
-  const rows = shown.map((one) => [one.who, ...columns.map(([, field]) => abbreviated(one[field]))]);
-  const totals = [plural(counts.requests, "request"), counts.tokens && `${abbreviated(counts.tokens)} tokens`, `${grouped(counts.refused_any)} rejected`].filter(Boolean).join(", ");
+  const rows = shown.map((one) => [one.who, ...columns.map(([, field]) => grouped(one[field]))]);
+  const totals = [plural(counts.requests, "request"), counts.tokens && `${grouped(counts.tokens)} tokens`, `${grouped(counts.refused_any)} rejected`].filter(Boolean).join(", ");
   const others = counts.refused_any - counts.refused;
   const caption = `Most rejected and busiest since ${timeOfDay(status.now_unix_ms - counts.busiest_period_ms)} UTC`;
   return [
@@ -71,26 +94,4 @@ function showCallers(status, kind, report) {
   update("fleet-usage", fleetUsage(status, kind, report));
   update("in-flight", inFlight(status));
   update("pod-usage", kind && podUsage(status, kind));
-}
-
-// The address of a lookup is the page's own with `#user=alice`, so it can be shared.
-async function lookUp() {
-  const hash = location.hash;
-  if (!hash) return;
-  let parts;
-  try {
-    const text = $("caller").value = decodeURIComponent(hash.slice(1));
-    const query = new URLSearchParams();
-    for (const pair of text.trim().split(/\s+(?=[^\s=]+=)/)) {
-      const [, label, value] = pair.match(/^([^=]*)=(.*)$/s) ?? [pair, "user", pair];
-      query.append("each", label);
-      query.append("value", value);
-    }
-    const report = await load(`budgets?${query}`);
-    const meters = (one) => [element("h3", {}, one.name), ...one.limits.map((limit) => meter(one.name, limit))];
-    parts = report.error ? [line("", report.error.message)] : report.callers.flatMap(meters);
-  } catch {
-    parts = [line("", "The lookup failed. Try again.")];
-  }
-  if (hash === location.hash) update("found", parts);
 }

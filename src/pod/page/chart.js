@@ -1,7 +1,5 @@
 // The chart of a quota's peak usage in each minute.
 
-const MINUTE_MS = 60000;
-
 // The lengths of the time axis in minutes, each with its interval between labels. A new pod gets a short axis.
 const TIME_AXES = [[15, 5], [30, 10], [60, 15]];
 

@@ -12,6 +12,7 @@ function element(name, attributes, ...children) {
 
 const line = (classes, ...children) => element("p", { class: classes }, ...children);
 const tag = (text) => element("span", { class: "tag" }, text);
+const part = (...children) => element("div", { class: "part" }, ...children);
 const dryRunTag = () => element("span", { class: "tag dry", title: "This limit is in observe mode and rejects nothing" }, "dry run");
 
 // Replaces an element's children. Only what differs is changed, so that a refresh keeps the focus and the selection.
@@ -42,29 +43,6 @@ function table(caption, titles, rows) {
     element("tbody", {}, rows.map((row) => element("tr", {}, row.map(cell)))));
 }
 
-function bar(used, limit, label) {
-  const filled = Math.min(100, percent(used, limit));
-  const about = { role: "progressbar", "aria-label": label, "aria-valuemin": 0, "aria-valuemax": 100, "aria-valuenow": filled };
-  // Any usage is visible, even below 1%.
-  return element("div", { class: filled >= 90 ? "bar is-full" : "bar", ...about }, element("div", { style: `width: ${used ? Math.max(1, filled) : 0}%` }));
-}
-
-// In a short window, quota that another pod holds without reporting is part of `used`, although it may all be unused.
-const reportedUsage = (limit) => limit.used - (limit.unreported ?? 0);
-
-// One limit of a caller, or of a deployment's budget.
-function meter(name, limit) {
-  const quota = readableQuota(limit.quota), used = reportedUsage(limit), show = (value) => amount(value, limit.unit);
-  const held = limit.unreachable ?? 0;
-  const figures = limit.unreported ? `≥ ${show(used)} used, ≤ ${show(Math.max(0, limit.limit - used))} left` : `${show(used)} used, ${show(Math.max(0, limit.remaining - held))} left`;
-  return element("div", {},
-    line("", `${limit.unreported ? "≥ " : ""}${percent(used, limit.limit)} % of ${quota} used`),
-    element("div", { class: "gauge" }, bar(used, limit.limit, `${name}, ${quota}`), limit.observed && dryRunTag()),
-    element("p", { class: "small soft", title: `Resets at ${dateAndTime(limit.resets_at_unix_ms)}` }, `${figures}, resets in ${duration(limit.resets_in_ms)}`,
-      held > 0 && ` · ${show(held)} held by unreachable pods`),
-    limit.debt > 0 && line("small warning", `Repaying a debt of ${show(limit.debt)}, which ends in ${duration(limit.debt_ends_in_ms)} (${dateAndTime(limit.debt_ends_at_unix_ms)})`));
-}
-
 // The names of the long lists that are shown in full.
 const expanded = new Set();
 
@@ -76,7 +54,16 @@ function shortened(name, items, length) {
   return [isExpanded ? items : items.slice(0, length), button];
 }
 
-const livePeers = (status) => status.peers.filter((peer) => peer.gone_from_unix_ms === null);
+// Runs `render`, and gives the focus back to a list's button if the list's new length has replaced that button.
+function keepingFocus(render) {
+  const name = document.activeElement?.dataset.expand;
+  render();
+  if (name) [...document.querySelectorAll("[data-expand]")].find((button) => button.dataset.expand === name)?.focus({ preventScroll: true });
+}
+
+// A peer whose address a newer pod has taken is no longer part of the fleet, but it can still hold quota.
+const livePeers = (status) => status.peers.filter((peer) => peer.gone_from_unix_ms === null && !peer.replaced_by);
+const hasSilentPeer = (status) => status.peers.some((peer) => peer.gone_from_unix_ms === null && !peer.reachable);
 
 // Labels that say whose figures are shown. A pod without peers is the whole fleet, so it needs none.
 const allPodsTag = (status) => livePeers(status).length > 0 && tag("all pods");

@@ -1,5 +1,7 @@
 // Formatting of amounts, durations and names, in the same forms as `quotum status`.
 
+const MINUTE_MS = 60000;
+
 const grouped = (value) => value.toLocaleString("en");
 const plural = (count, noun) => `${grouped(count)} ${noun}${count === 1 ? "" : "s"}`;
 const words = (name) => name.replaceAll("_", " ");
@@ -20,15 +22,18 @@ function dollars(value) {
 }
 
 const amount = (value, unit) => (unit === "usd" ? dollars(value) : abbreviated(value));
+const exactAmount = (value, unit) =>
+  (unit === "usd" ? value.toLocaleString("en", { style: "currency", currency: "USD", maximumFractionDigits: 6 }) : grouped(value));
 
 // The small addition keeps floating-point error from rounding an exact percentage down.
 const percent = (used, limit) => (limit > 0 ? Math.floor(used * 100 / limit + 1e-9) : 100);
 
 function duration(ms) {
   const seconds = Math.max(0, ms) / 1000;
-  if (seconds < 120) return `${Math.round(seconds)} s`;
+  if (seconds < 10) return `${Math.floor(seconds * 10) / 10} s`;
+  if (seconds < 120) return `${Math.floor(seconds)} s`;
   if (seconds >= 172800) return `${Math.floor(seconds / 86400)} days`;
-  return seconds < 7200 ? `${Math.floor(seconds / 60)} min` : `${Math.floor(seconds / 3600)} h`;
+  return seconds < 7200 ? `${Math.floor(seconds / 60)} min` : `${Math.round(seconds / 3600)} h`;
 }
 
 const timeOfDay = (unixMs) => new Date(unixMs).toISOString().slice(11, 16);

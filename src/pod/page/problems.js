@@ -1,79 +1,145 @@
 // The problems and dry runs at the top of the page.
 
-// Returns a description and advice for each problem.
-function problems(status) {
-  const all = [];
-  const nameOf = (id) => status.peers.find((peer) => peer.replica === id)?.node ?? (id === status.replica ? status.node : id);
-  const linesOf = (text) => text?.split("\n") ?? [];
-  if (status.declared_gone) all.push(["This pod was declared dead and gets no share of the limits.", "Restart it."]);
-  for (const other of status.duplicate_node) all.push([`Replica ${other} is also named ${status.node}.`, "Give each pod a unique name."]);
-  for (const { problem } of status.sites ?? []) if (problem) all.push([`${problem.why}.`, capitalized(problem.resolve)]);
-  const isRepeated = ({ who }) => status.reclaimed.includes(who) && status.silent.some((other) => other.who === who);
-  for (const { who, why, resolve } of [...status.blocked.filter((block) => !isRepeated(block)), ...status.silent])
-    all.push([why.startsWith(nameOf(who)) ? `${why}.` : `${nameOf(who)}: ${why}.`, capitalized(resolve)]);
-  for (const { why, resolve } of status.closed ?? []) all.push([`${why}.`, `To open it now, ${resolve}.`]);
-  for (const { why, resolve } of status.unusable ?? []) all.push([`${why}.`, `${capitalized(resolve)}.`]);
-  for (const { why, resolve } of [...(status.hints ?? []), ...(status.taken_over ?? [])])
-    all.push([`${capitalized(why)}.`, `${capitalized(resolve)}.`]);
-  for (const one of status.upstreams) {
-    const why = one.why ?? (one.status ? `status ${one.status}` : one.outcome);
-    all.push([`The upstream of ${one.deployment} is failing (${grouped(one.in_a_row)} in a row on this pod): ${why}.`]);
+// Groups items by a text, in the order of their first appearance.
+function groupedBy(items, keyOf) {
+  const groups = new Map();
+  for (const item of items) {
+    if (!groups.has(keyOf(item))) groups.set(keyOf(item), []);
+    groups.get(keyOf(item)).push(item);
   }
-  for (const one of status.rejecting_upstreams ?? [])
-    all.push([
-      `The upstream of ${one.deployment} has rejected the last ${grouped(one.in_a_row)} requests on this pod, most recently with status ${one.status}.`,
-      [404, 405].includes(one.status)
+  return [...groups.values()];
+}
+
+const linesOf = (text) => text?.split("\n") ?? [];
+const sum = (items, field) => items.reduce((total, item) => total + item[field], 0);
+
+function upstreamsOf(status, group) {
+  const names = limitNames(status, group.map((one) => one.deployment));
+  return group.length > 1 ? `The upstreams of ${names}` : `The upstream of ${names}`;
+}
+
+// The problems that make requests fail now.
+function* outages(status) {
+  if (status.declared_gone) yield { what: "This pod was declared dead and gets no share of the limits.", advice: "Restart it." };
+  for (const { why, resolve } of status.closed ?? []) yield { what: `${why}.`, advice: `To open it now, ${resolve}.` };
+  for (const problem of linesOf(status.credentials_failing)) yield { what: `A credential refresh failed on this pod: ${problem}` };
+
+  const causeOf = (one) => one.why ?? (one.status ? `status ${one.status}` : one.outcome);
+  for (const group of groupedBy(status.upstreams, causeOf)) {
+    const state = group.length > 1 ? "are failing on this pod" : `is failing (${grouped(group[0].in_a_row)} in a row on this pod)`;
+    yield { what: `${upstreamsOf(status, group)} ${state}: ${causeOf(group[0])}.` };
+  }
+  for (const group of groupedBy(status.rejecting_upstreams ?? [], (one) => one.status)) {
+    yield {
+      what: `${upstreamsOf(status, group)} rejected the last ${grouped(sum(group, "in_a_row"))} requests on this pod, most recently with status ${group[0].status}.`,
+      advice: [404, 405].includes(group[0].status)
         ? "Check that upstream ends in the API's base path, such as /v1, and that the provider has this model."
         : "The clients get the upstream's error, which says whether their requests or the deployment are wrong.",
-    ]);
-  for (const { host, why } of status.failing_lookups ?? [])
-    all.push([`DNS lookups of ${host} are failing on this pod: ${why}.`, "Its last addresses are used until they are an hour old. Check your DNS servers."]);
-  for (const { deployment, path, responses } of status.unmetered ?? [])
-    all.push([`${path} at ${deployment} reported no usage for ${plural(responses, "request")} on this pod.`, "Their tokens are unknown, so the limit may be exceeded or underused."]);
-  for (const { each, who, requests } of [...(status.held_by_bounds ?? [])].sort((a, b) => b.requests - a.requests).slice(0, 3))
-    all.push([
-      `Reservations held back ${plural(requests, "request")} of ${each} ${who} on this pod, although its token limit was not used up.`,
-      "To reserve less, write overruns: repay in the callers file (in LiteLLM, QUOTUM_OVERRUNS=repay).",
-    ]);
-  for (const problem of linesOf(status.credentials_failing)) all.push([`A credential refresh failed on this pod: ${problem}`]);
-  for (const { issuer, failing } of status.issuers ?? []) {
-    if (failing) all.push([`This pod cannot fetch the signing keys of the issuer ${issuer}: ${failing}`]);
+    };
   }
+
+  for (const budget of status.dry_run ? [] : status.budgets ?? []) {
+    const spent = budget.limits.filter((limit) => !limit.observed && limit.used - (limit.reserved ?? 0) >= limit.limit);
+    if (!spent.length) continue;
+    const resetsInMs = Math.max(...spent.map((limit) => limit.resets_in_ms));
+    yield {
+      what: `The budget of ${budgetName(status, budget)} is used up, so requests to ${limitNames(status, budget.deployments ?? [budget.name])} are rejected.`,
+      advice: `It resets in ${duration(resetsInMs)}. To serve requests sooner, raise the budget, or lower its usage with quotum budget.`,
+    };
+  }
+}
+
+// Each silent pod gets one line, however many limits it affects. `isReclaimed` selects those whose share is in use.
+function* silentPods(status, isReclaimed) {
+  for (const group of groupedBy([...status.silent, ...status.blocked], (one) => one.who)) {
+    if (status.reclaimed.includes(group[0].who) !== isReclaimed) continue;
+    const name = podName(status, group[0].who);
+
+    // A reclaimed share blocks nothing, except for this pod's share of budgets.
+    const details = group.filter((one, index) => !index || !isReclaimed || one.kind === "no_budget_share");
+    const what = [...new Set(details.map((one) => one.why))].map((why, index) => `${index ? capitalized(why) : why}.`).join(" ");
+    yield { what: what.startsWith(name) ? what : `${name}: ${what}`, advice: capitalized(group[0].resolve) };
+  }
+}
+
+// The problems of the pods' configuration.
+function* fleetProblems(status) {
+  for (const { problem } of status.sites ?? []) if (problem) yield { what: `${problem.why}.`, advice: capitalized(problem.resolve) };
+  for (const other of status.duplicate_node) yield { what: `Replica ${other} is also named ${status.node}.`, advice: "Give each pod a unique name." };
+
+  const mismatches = status.limits.flatMap((limit) => limit.mismatches.map((other) => ({ ...other, id: limit.limit_id })));
+  const idsOf = (group) => [...new Set(group.map((one) => one.id))];
+  const byPeer = groupedBy(mismatches, (one) => one.peer);
+  for (const peers of groupedBy(byPeer, (group) => JSON.stringify(group.map(({ id, theirs }) => [id, theirs])))) {
+    const pods = `${someOf(peers.map(([one]) => podName(status, one.peer)))} ${peers.length > 1 ? "have" : "has"}`;
+    const [group] = peers, limits = limitNames(status, idsOf(group));
+    yield {
+      what: group.length > 1 ? `${pods} different limits for ${limits}.` : `${pods} a different limit for ${limits}: ${readableQuota(group[0].theirs)}.`,
+      advice: "Give all pods the same configuration.",
+    };
+  }
+}
+
+// The problems of this pod's own files and connections.
+function* podProblems(status) {
+  for (const { issuer, failing } of status.issuers ?? [])
+    if (failing) yield { what: `This pod cannot fetch the signing keys of the issuer ${issuer}: ${failing}` };
   for (const problem of linesOf(status.config_refused))
-    all.push([`This pod rejected a file or rule: ${problem}`, "Its last valid version, if any, stays in effect. The pod's log has the details."]);
-  if (status.usage_log?.failing) all.push([`Usage is not being saved on this pod: ${status.usage_log.failing}.`]);
-  if (status.usage_log?.damaged_blocks) all.push([`usage.log was damaged at startup (blocks skipped: ${status.usage_log.damaged_blocks}).`, "Check the disk."]);
+    yield { what: `This pod rejected a file or rule: ${problem}`, advice: "Its last valid version, if any, stays in effect. The pod's log has the details." };
+  if (status.usage_log?.failing) yield { what: `Usage is not being saved on this pod: ${status.usage_log.failing}.` };
+}
+
+// The problems under which requests are still served.
+function* warnings(status) {
+  yield* silentPods(status, true);
+  for (const { why, resolve } of status.unusable ?? []) yield { what: `${why}.`, advice: `${capitalized(resolve)}.` };
+  for (const group of groupedBy(status.failing_lookups ?? [], (one) => one.why)) {
+    yield {
+      what: `DNS lookups of ${someOf(group.map((one) => one.host))} are failing on this pod: ${group[0].why}.`,
+      advice: "The last addresses are used until they are an hour old. Check your DNS servers.",
+    };
+  }
   const fallback = status.discovery_fallback;
-  if (fallback) all.push([`Peer discovery is degraded: ${fallback.why}.`, `${capitalized(fallback.meanwhile)}. ${capitalized(fallback.resolve)}`]);
-  for (const limit of status.limits)
-    for (const other of limit.mismatches)
-      all.push([`${nameOf(other.peer)} has a different limit for ${limit.limit_id}: ${readableQuota(other.theirs)}.`, "Give all pods the same configuration."]);
-  return all;
+  if (fallback) yield { what: `Peer discovery is degraded: ${fallback.why}.`, advice: `${capitalized(fallback.meanwhile)}. ${capitalized(fallback.resolve)}` };
+  if (status.usage_log?.damaged_blocks) yield { what: `usage.log was damaged at startup (blocks skipped: ${status.usage_log.damaged_blocks}).`, advice: "Check the disk." };
+
+  for (const group of groupedBy(status.unmetered ?? [], (one) => one.path)) {
+    yield {
+      what: `${group[0].path} at ${limitNames(status, group.map((one) => one.deployment))} reported no usage for ${plural(sum(group, "responses"), "request")} on this pod.`,
+      advice: "Their tokens are unknown, so the limit may be exceeded or underused.",
+    };
+  }
+  const held = [...status.held_by_bounds ?? []].sort((a, b) => b.requests - a.requests);
+  if (held.length) {
+    yield {
+      what: `Reservations held back ${plural(sum(held, "requests"), "request")} of ${someOf(held.map(({ each, who }) => `${each} ${who}`))} on this pod, although the token limit was not used up.`,
+      advice: "To reserve less, write overruns: repay in the callers file (in LiteLLM, QUOTUM_OVERRUNS=repay).",
+    };
+  }
+
+  for (const { why, resolve } of status.hints ?? []) yield { what: `${capitalized(why)}.`, advice: `${capitalized(resolve)}.` };
 }
 
-// Sets off a command at the end of the advice, so that it is easy to copy.
-function withCommand(advice) {
-  const [, text, command] = advice.match(/^(.*run: )(quotum forget \S+)$/s) ?? [advice, advice];
-  return [text, command && element("code", {}, command)];
-}
-
-// Replaces each generated id of a deployment in a text with its model, if that identifies it.
-const withModels = (status, text) => text.replace(/[^\s(]+-[0-9a-f]{16}\b/g, (id) => deploymentName(status, id));
+// Sets off each command in the advice, so that it is easy to copy.
+const withCommands = (advice) => advice.split(/(?<=run:? )(quotum forget \S*[^\s.])/).map((text, index) => (index % 2 ? element("code", {}, text) : text));
 
 function showProblems(status) {
-  const [shown, more] = shortened("problems", problems(status), 5);
-  update("problems", shown.map(([what, advice]) => element("li", {}, line("", withModels(status, what)), advice && line("small soft", withCommand(advice)))), more && element("li", { class: "plain" }, more));
+  const severe = [...outages(status), ...silentPods(status, false), ...podProblems(status), ...fleetProblems(status)];
+  const [shown, more] = shortened("problems", [...severe, ...warnings(status)], 5);
+  const item = ({ what, advice }, index) => element("li", index < severe.length ? {} : { class: "mild" },
+    line("", withNames(status, what)), advice && line("small soft", withCommands(withNames(status, advice))));
+  update("problems", shown.map(item), more && element("li", { class: "plain" }, more));
 }
 
-function dryRunLimit({ deployment, each, limit }) {
+function dryRunLimit(status, { deployment, each, limit }) {
   const names = { rate: "tokens or requests", parallel_requests: "requests in flight", blocked: "any request, because it is 0 or has an invalid setting", "usd, no price": "dollars, for lack of a price" };
-  return `the limit of ${each ? `each ${each}` : deployment} on ${names[limit] ?? words(limit).replace(/^usd/, "dollars")}`;
+  return `the limit of ${each ? `each ${each}` : limitName(status, deployment)} on ${names[limit] ?? words(limit).replace(/^usd/, "dollars")}`;
 }
 
 function showDryRuns(status) {
   const [shown, more] = shortened("dry runs", (status.would_refuse ?? []).filter((one) => one.count).sort((a, b) => b.count - a.count), 3);
   const item = (one) => element("li", {},
-    line("", dryRunTag(), ` ${plural(one.count, "request")} would have been rejected by ${withModels(status, dryRunLimit(one))}.`),
+    line("", dryRunTag(), ` ${plural(one.count, "request")} would have been rejected by ${dryRunLimit(status, one)}.`),
     line("small soft", "Counted on this pod since it started.", one.callers && ` Most affected: ${one.callers.slice(0, 5).map(({ who, count }) => `${who} (${grouped(count)})`).join(", ")}`));
   const notice = status.dry_run && element("li", {},
     line("", dryRunTag(), " QUOTUM_DRY_RUN is set on this pod, so no limit rejects a request."),

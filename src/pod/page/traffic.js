@@ -9,17 +9,10 @@ function latency(seconds) {
   return `≤ ${seconds < 1 ? `${seconds * 1000} ms` : duration(seconds * 1000)}`;
 }
 
-// Returns the model that a deployment serves, or the deployment's id if the model alone does not identify it.
-function deploymentName(status, id) {
-  const own = status.limits.find((limit) => limit.deployments?.includes(id));
-  const model = own?.deployments.length === 1 && own.models?.length === 1 && own.models[0];
-  return model && !status.limits.some((other) => other !== own && other.models?.includes(model)) ? model : id;
-}
-
 function trafficRow(status, { deployment, seconds = 1, requests = 0, rejected = 0, invalid = 0, failed = 0, upstream_errors: errors = 0, p50_seconds: p50, p95_seconds: p95 }) {
   const perMinute = requests * 60 / Math.max(60, seconds);
   const share = (count, style) => element("span", { class: count ? style : "" }, grouped(count), count > 0 && ` (${percent(count, requests)}%)`);
-  return [deployment ? deploymentName(status, deployment) : "(no deployment chosen)",
+  return [deployment ? limitName(status, deployment) : "(no deployment chosen)",
     grouped(Number(perMinute.toFixed(perMinute < 10 ? 1 : 0))),
     share(rejected, "warning"), share(invalid, "warning"), share(failed, "wrong"),
     element("span", { class: errors ? "wrong" : "" }, grouped(errors)),
@@ -30,8 +23,9 @@ function showTraffic(status) {
   const busy = [...status.traffic ?? []], listed = new Set(busy.map((one) => one.deployment));
   // Only a proxy and LiteLLM's callback name their models. Other pods may not see their requests, so they list no idle deployments.
   const idle = status.limits.flatMap((limit) => (limit.models ? limit.deployments : [])).filter((id) => !listed.has(id));
-  busy.sort((a, b) => Math.sign(b.upstream_errors) - Math.sign(a.upstream_errors) || !a.deployment - !b.deployment);
-  const [shown, button] = shortened("traffic", [...busy, ...idle.map((deployment) => ({ deployment }))], 8);
+  busy.sort((a, b) => Math.sign(b.upstream_errors) - Math.sign(a.upstream_errors) || Math.sign(b.rejected) - Math.sign(a.rejected)
+    || !a.deployment - !b.deployment);
+  const [shown, button] = shortened("traffic", [...busy, ...idle.map((deployment) => ({ deployment }))], 5);
   $("traffic-section").hidden = !shown.length;
   update("traffic-summary", "Last 5 minutes ", thisPodTag(status));
   update("traffic", table(null, ["Deployment", "Requests a minute", "Rejected", "Other 4xx", "Failed", "Upstream errors", "Median time", "95% within"], shown.map((one) => trafficRow(status, one))), button);
