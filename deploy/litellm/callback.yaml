@@ -72,7 +72,7 @@ gateway:
       value: /etc/quotum/metrics/key
     # The status page, for kubectl port-forward. To let Prometheus scrape it, follow "Add monitoring" in the guide.
     - { name: QUOTUM_ADMIN_LISTEN, value: "127.0.0.1:9090" }
-  # Stops a rollout if a model's settings are invalid. The callback would start, and reject that model's requests.
+  # Stops a rollout if the config has a mistake, such as an invalid setting or a missing callback.
   extraInitContainers:
     - name: quotum-check
       image: '{{ include "litellm.image" . }}'

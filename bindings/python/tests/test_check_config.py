@@ -11,6 +11,8 @@ os.environ["LITELLM_LOCAL_MODEL_COST_MAP"] = "True"  # Otherwise importing LiteL
 
 from quotum.__main__ import main
 
+CALLBACK = "litellm_settings: { callbacks: [quotum.litellm.handler] }"
+
 
 def entry(params, terms="{}"):
     return f"  - {{ model_name: gpt, litellm_params: {{ model: gpt-4o, {params} }}, model_info: {{ quotum: {terms} }} }}\n"
@@ -18,9 +20,9 @@ def entry(params, terms="{}"):
 
 @pytest.fixture
 def check(tmp_path, capsys):
-    def check(text, encoding="utf-8"):
-        (tmp_path / "config.yaml").write_text(text, encoding)
-        code = main(["check-config", str(tmp_path / "config.yaml")])
+    def check(text, *flags, encoding="utf-8", callback=CALLBACK):
+        (tmp_path / "config.yaml").write_text(f"{text}\n{callback}", encoding)
+        code = main(["check-config", *flags, str(tmp_path / "config.yaml")])
         return code, "".join(capsys.readouterr())
 
     return check
@@ -57,7 +59,7 @@ def test_an_invalid_file_fails_with_the_cause(check, entries, expected, monkeypa
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_a_valid_file_passes_without_its_keys(check, encoding):
     entries = entry("tpm: 100000, api_key: os.environ/UNSET", "{ provider: openai }") + entry("rpm: 0") + entry("api_key: k")
-    code, output = check(f"model_list:\n{entries}", encoding)
+    code, output = check(f"model_list:\n{entries}", encoding=encoding)
     assert code == 0
     assert "Deployments with limits: 1." in output
 
@@ -90,7 +92,7 @@ def test_a_preset_in_the_file_applies_unless_the_variable_is_set(check, setting,
 @pytest.mark.parametrize(
     ("setting", "expected_code", "expected"),
     [
-        ("litellm_settings: { preset: never_exceed }", 0, "Move it to the top level"),
+        ("general_settings: { preset: never_exceed }", 0, "Move it to the top level"),
         ("preset: never", 1, "`never` is not one of: whole_limit, never_exceed"),
         ("preset: os.environ/SECRET", 1, "`os.environ/SECRET` is not one of"),
         ("preset: never_exceed\nquotum: { preset: never_exceed }", 1, "Remove one of the two"),
@@ -128,7 +130,84 @@ def test_inferred_counting_is_reported(check, params, variables, expected, monke
 
 
 def test_the_files_own_variables_apply(tmp_path):
-    (tmp_path / "config.yaml").write_text("preset: whole_limit\nenvironment_variables: { QUOTUM_PRESET: whole_limit }")
+    (tmp_path / "config.yaml").write_text(
+        f"{CALLBACK}\npreset: whole_limit\nenvironment_variables: {{ QUOTUM_PRESET: whole_limit }}"
+    )
     command = [sys.executable, "-m", "quotum", "check-config", "config.yaml"]
     output = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True).stdout
     assert output == "config.yaml is valid. Deployments with limits: 0.\n"
+
+
+@pytest.mark.parametrize(
+    ("callback", "expected"),
+    [
+        ("", "does not load quotum's callback"),
+        ("litellm_settings: { callbacks: [prometheus, audit.handler] }", "does not load quotum's callback"),
+        ("litellm_settings: { callbacks: [quotum.litellm.hander] }", "'quotum.litellm.hander' does not exist"),
+        ("litellm_settings: { callbacks: [quotum.litellm.handler, quotum] }", "'quotum' does not exist"),
+        ("litellm_settings: { callbacks: qoutum.litellm.handler }", "'qoutum.litellm.handler' does not exist"),
+        ("litellm_settings: { callbacks: 'otel, quotum.litellm.handler' }", "`litellm_settings.callbacks`"),
+        ("litellm_settings: { success_callback: [quotum.litellm.handler] }", "`litellm_settings.success_callback`"),
+        ("litellm_settings: { service_callback: quotum.litellm.handler }", "`litellm_settings.service_callback`"),
+        ("litellm_settings: { default_team_settings: [{ callbacks: [quotum.litellm.handler] }] }", "default_team_settings"),
+        ("general_settings: { callbacks: [quotum.litellm.handler] }", "`general_settings.callbacks`"),
+        ("callbacks: [quotum.litellm.handler]", "named in `callbacks`"),
+        (f"{CALLBACK}\ninclude: [replacing.yaml]", "does not load quotum's callback"),
+    ],
+)
+def test_a_file_that_does_not_install_the_handler_fails_with_the_fix(check, tmp_path, callback, expected):
+    (tmp_path / "audit.py").write_text("handler = print")
+    (tmp_path / "replacing.yaml").write_text("litellm_settings: { drop_params: true }")
+    code, output = check("model_list:\n" + entry("rpm: 6"), callback=callback)
+    assert code == 1
+    assert expected in output
+    assert '`callbacks: ["quotum.litellm.handler"]` under `litellm_settings`' in output
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        "callbacks: quotum.litellm.handler",
+        "callbacks: [quotum.litellm.handler], failure_callback: [quotum.litellm.handler]",
+        "callbacks: [quotum_hooks.handler]",
+        "callbacks: [installed.package.handler]",
+    ],
+)
+def test_other_ways_to_install_the_handler_pass(check, tmp_path, settings):
+    (tmp_path / "quotum_hooks.py").write_text("from quotum.litellm import handler")
+    assert check("model_list:\n" + entry("rpm: 6"), callback=f"litellm_settings: {{ {settings} }}")[0] == 0
+
+
+def test_offline_reads_no_variable_and_says_what_it_left_out(check, monkeypatch):
+    monkeypatch.setenv("TPM", "not a number")
+    entries = (
+        entry("tpm: os.environ/TPM, rpm: 5, api_key: a", "{ limit_id: both }, id: a")
+        + entry("tpm: 900, rpm: 5, api_key: b", "{ limit_id: both }, id: b")
+        + entry("tpm: 900", "{ kind: os.environ/KIND, burst: 90 }, id: c")
+        + entry("rpm: os.environ/RPM", "{}, id: d")
+    )
+    code, output = check(f"model_list:\n{entries}", "--offline")
+    assert code == 0, output
+    assert "(deployment 'a'): tpm from TPM, rpm 5\n" in output
+    assert "(deployment 'd'): rpm from RPM\n" in output
+    assert "Not checked: model_info.quotum.kind of the deployment 'c'" in output
+
+
+@pytest.mark.parametrize(
+    ("entries", "expected"),
+    [
+        (entry("tpm: os.environ/TPM", "{ kind: os.environ/KIND, provder: openai }"), "provder: is an unknown setting"),
+        (entry("tpm: os.environ/TPM, quotum: { provider: openai }"), "`litellm_params.quotum`"),
+    ],
+)
+def test_offline_still_finds_mistakes(check, entries, expected):
+    code, output = check(f"model_list:\n{entries}", "--offline")
+    assert code == 1
+    assert expected in output
+
+
+def test_a_limit_in_a_secret_manager_is_left_unchecked(check):
+    manager = "general_settings: { key_management_system: aws_secret_manager }"
+    code, output = check(f"{manager}\nmodel_list:\n" + entry("tpm: os.environ/UNSET"))
+    assert code == 0
+    assert "Not checked: litellm_params.tpm" in output

@@ -66,7 +66,7 @@ impl Terms {
             other => {
                 let advice = "Write one like { kind: sliding }";
                 return Err(vec![Problem::new(format!(
-                    "has no terms: expected a map of settings, found {}. {advice}",
+                    "must be a map of settings, but is {}. {advice}",
                     quoted(other)
                 ))]);
             }
@@ -96,7 +96,7 @@ impl Terms {
             ));
         }
         if !NAMES.split(", ").any(|known| known == name) {
-            return Err(Problem::new(format!("is no term (setting) that quotum supports. Use one of: {NAMES}")));
+            return Err(Problem::new(format!("is an unknown setting. Use one of: {NAMES}")));
         }
         if value.is_null() {
             return Ok(());

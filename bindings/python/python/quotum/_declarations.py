@@ -7,14 +7,14 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import litellm
 
 from ._quotum import Pod
 
-__all__ = ["Declarations", "inferred_counting", "limit_id", "problems_of"]
+__all__ = ["Declarations", "inferred_counting", "limit_id", "problems_of", "table_row"]
 
 _log = logging.getLogger("quotum")
 
@@ -68,16 +68,10 @@ class Declarations:
         self.valid: dict[str, Declaration] = {}
         # Why each invalid deployment gets no requests.
         self.problems: dict[str, str] = {}
-        # The status's hint for each deployment, or None. A new hint does not make its deployment a changed one.
-        self.hints: dict[str, Mapping[str, str] | None] = {}
 
     def remove(self, name: str) -> None:
         self.valid.pop(name, None)
         self.problems.pop(name, None)
-        self.hints.pop(name, None)
-
-    def _with_hints(self, declarations: Iterable[Declaration]) -> list[Declaration]:
-        return [one | {"hint": self.hints.get(one["id"])} for one in declarations]
 
     def update(self, models: Mapping[str, object], describe: Callable[[str], Declaration]) -> None:
         """Declares these deployments beside the known ones. `models` maps each one's name to that of its model."""
@@ -93,12 +87,12 @@ class Declarations:
         problems |= problems_of(changed, self.valid)
         changed = {name: one for name, one in changed.items() if name not in problems}
         try:
-            self._pod.declare(json.dumps(self._with_hints((self.valid | changed).values())))
+            self._pod.declare(json.dumps(list((self.valid | changed).values())))
         except (TypeError, ValueError) as error:
             # A change can still conflict with the deployments of another worker.
             problems |= dict.fromkeys(changed, str(error))
             changed = {}
-            self._pod.declare(json.dumps(self._with_hints(self.valid.values())))
+            self._pod.declare(json.dumps(list(self.valid.values())))
 
         for name, problem in problems.items():
             if problem != self.problems.get(name):
@@ -109,7 +103,7 @@ class Declarations:
                 _log.error(message, problem, name, models[name], verb)
         new = [one for name, one in changed.items() if _amounts(one) != _amounts(self.valid.get(name, {}))]
         if new:
-            listed = "".join(f"\n  {models[one['id']]!r} (deployment {one['id']!r}): {_amounts(one)}" for one in new)
+            listed = "".join(f"\n{table_row(models[one['id']], one)}" for one in new)
             scope = "on this pod, which has no QUOTUM_SEEDS" if self._pod.is_alone else "across all pods"
             if self._pod.is_dry_run:
                 _log.warning("In this dry run, quotum counts these limits %s, but enforces none:%s", scope, listed)
@@ -117,6 +111,12 @@ class Declarations:
                 _log.warning("quotum now enforces these limits %s. By default, LiteLLM alone does not:%s", scope, listed)
         self.valid = self.valid | changed
         self.problems = {name: problem for name, problem in self.problems.items() if name not in models} | problems
+
+
+def table_row(model: object, declaration: Declaration, unknown: Sequence[str] = ()) -> str:
+    """Returns a valid deployment's line in the log and in `check-config`. `unknown` describes limits without an amount."""
+    amounts = ", ".join(filter(None, (*unknown, _amounts(declaration))))
+    return f"  {model!r} (deployment {declaration['id']!r}): {amounts}"
 
 
 def _amounts(declaration: Declaration) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 import logging
 import threading
@@ -13,9 +12,10 @@ from . import (
     _callers,
     _declarations,
     _middleware,
+    _mistakes,
+    _names,
     _notices,
     _parallel,
-    _payment,
     _private,
     _reports,
     _shared_upstreams,
@@ -51,6 +51,9 @@ class Deployments:
         # The deployments that get no traffic, because they have a limit of 0 or an invalid setting.
         self.closed: set[str] = set()
         self.is_declared = False
+        # The mistakes in the config file with which a dry run has started.
+        self.mistakes_of_file: list[_mistakes.Mistake] = []
+        self._shared_upstreams: dict[str, dict[str, str]] = {}
 
     def poll(self, joins_empty: bool) -> list[Any]:
         """Declares the models that have changed, and returns all deployments."""
@@ -68,7 +71,23 @@ class Deployments:
                 or any(self._limits.get(name) != limits[name] for name in limits)
             ):
                 self.declare(deployments)
+            self._show_hints(deployments)
         return deployments
+
+    def _show_hints(self, deployments: Sequence[Any]) -> None:
+        """Puts the present mistakes into the status. A running pod serves in spite of them."""
+        entries = [_mistakes.Entry(self.name(one), one, limits_of(one, self._parallel)) for one in deployments]
+        mistakes = [*self.mistakes_of_file, *_mistakes.of_entries(entries)]
+        for mistake in mistakes:
+            _notices.hint(mistake.why, mistake.advice)
+
+        # The log has these since their declaration.
+        mistakes += [_mistakes.paused(entry) for entry in entries if entry.limits.is_paused()]
+        mistakes += [_mistakes.invalid(entry) for entry in entries if entry.name in self._declared.problems]
+
+        hints = [mistake.hint() for mistake in mistakes]
+        hints += self._shared_upstreams.values()
+        self.pod.set_hints(json.dumps(list({hint["why"]: hint for hint in hints}.values())))
 
     def limits(self, name: str) -> DeploymentLimits:
         return self._limits.get(name, NO_LIMITS)
@@ -96,18 +115,8 @@ class Deployments:
         self._parallel.load(by_name.values())
         limits = {name: limits_of(deployment, self._parallel) for name, deployment in by_name.items()}
         for name, its in limits.items():
-            if (
-                its.terms
-                and not _payment.applies_without_limits(its.terms)
-                and not its.is_limited()
-                and self._limits.get(name) != its
-            ):
-                model = by_name[name].get("model_name")
-                _log.warning(
-                    "A deployment of %s has model_info.quotum but no limit, so it has no effect apart from its waits and "
-                    "its callers' reservations. Set tpm, rpm or max_parallel_requests.",
-                    model,
-                )
+            if self._limits.get(name) != its and (idle := _mistakes.idle_settings(_mistakes.Entry(name, by_name[name], its))):
+                _log.warning("%s", idle)
             if not its.is_limited():
                 self._declared.remove(name)
         paused = {name for name in limits if limits[name].is_paused()}
@@ -115,15 +124,14 @@ class Deployments:
             name: one.get("model_name") for name, one in by_name.items() if limits[name].is_limited() and name not in paused
         }
         classes = {"priorities": _callers.priorities()} if self._holds_callers else {}
-        hints = _shared_upstreams.hints({name: by_name[name] for name in models})
-        self._declared.hints |= {name: hints.get(name) for name in models}
+        self._shared_upstreams = _shared_upstreams.hints({name: by_name[name] for name in models})
         self._declared.update(
             models,
             lambda name: (
                 declaration_of(name, by_name[name], limits[name]) | classes | {"model_name": self._reporter.models[name]}
             ),
         )
-        for hint in hints.values():
+        for hint in self._shared_upstreams.values():
             _notices.hint(hint["why"], hint["resolve"])
         for name in sorted(paused - self._reporter.blocked):
             _log.warning(
@@ -195,27 +203,9 @@ class Deployments:
         if name is not None:
             return name
         with self.declaring:
-            return self._names.get(number) or self._new_name(number, deployment)
-
-    def _new_name(self, number: str, deployment: Mapping[str, Any]) -> str:
-        name = number
-        if not number or (len(number) == 64 and all(digit in "0123456789abcdef" for digit in number)):
-            params = deployment.get("litellm_params") or {}
-            base = str(params.get("api_base") or params.get("base_url") or "").split("?")[0]
-            model = str(deployment.get("model_name"))
-            parts = "\0".join((model, str(params.get("model")), base))
-            name = first = f"{model}-{hashlib.sha256(parts.encode()).hexdigest()[:16]}"
-            # Deployments that differ only in their API key are numbered in the order of the list.
-            taken = set(self._names.values())
-            if name in taken and number in (listed := {id_of(one) for one in model_list()}):
-                # A changed limit changes the generated id, and must not change the name.
-                taken = {known for other, known in self._names.items() if other in listed}
-            for more in range(2, len(taken) + 3):
-                if name not in taken:
-                    break
-                name = f"{first}-{more}"
-        self._names[number] = name
-        return name
+            if number not in self._names:
+                self._names[number] = _names.new_name(number, deployment, self._names, lambda: set(map(id_of, model_list())))
+            return self._names[number]
 
     def declarations_of(self, router: Any, model: str) -> list[Mapping[str, Any]]:
         group = _private.may_serve(router, {"model": model, "disable_fallbacks": True}) if router is not None else []

@@ -9,17 +9,18 @@ from typing import Any, NamedTuple
 from . import _hosts, _notices, _parallel, _private
 from ._quotum import Pod
 
-__all__ = ["NO_LIMITS", "DeploymentLimits", "declaration_of", "limits_of", "model_list", "model_of"]
+__all__ = ["AMOUNTS", "NO_LIMITS", "DeploymentLimits", "declaration_of", "limits_of", "model_list", "model_of"]
 
 _LIMITS = ("tpm", "rpm", "itpm", "otpm")
 # Per day; LiteLLM looks for them in litellm_params alone.
 _DAILY = ("tpd", "rpd")
+AMOUNTS = _LIMITS + _DAILY
 
 
 class DeploymentLimits(NamedTuple):
     """The values as they are written, which may be invalid."""
 
-    # One for each of `_LIMITS` and `_DAILY`, or None.
+    # One for each of `AMOUNTS`, or None.
     amounts: tuple[Any, ...]
     # The limit on requests in flight, or what is wrong with it.
     slots: int | str | None
@@ -52,9 +53,7 @@ def limits_of(deployment: Mapping[str, Any], parallel: _parallel.ParallelLimits)
     amounts += map(params.get, _DAILY)
     for index, amount in enumerate(amounts):
         if amount is not None and _notices.is_out_of_range(amount, Pod.MAX_AMOUNT):
-            _notices.no_limit(
-                f"The {(_LIMITS + _DAILY)[index]} of the model {deployment.get('model_name')!r}", amount, Pod.MAX_AMOUNT
-            )
+            _notices.no_limit(f"The {AMOUNTS[index]} of the model {deployment.get('model_name')!r}", amount, Pod.MAX_AMOUNT)
             amounts[index] = None
     terms = about.get("quotum")
     if (
@@ -72,7 +71,7 @@ def declaration_of(name: str, deployment: Mapping[str, Any], limits: DeploymentL
     if isinstance(slots, str):
         raise ValueError(f"deployment {json.dumps(name)}: {slots}")
     written: dict[str, Any] = {
-        limit: _amount(name, limit, amount) for limit, amount in zip(_LIMITS + _DAILY, amounts) if amount is not None
+        limit: _amount(name, limit, amount) for limit, amount in zip(AMOUNTS, amounts) if amount is not None
     }
     if reset is not None:
         written["day_begins"] = _seconds(name, reset)

@@ -19,6 +19,8 @@ __all__ = [
     "ignored_preset",
     "is_out_of_range",
     "no_limit",
+    "not_installed",
+    "sentences",
     "unlimited_kind",
 ]
 
@@ -75,8 +77,16 @@ def no_limit(what: str, written: Any, largest: int) -> None:
     _warn(f"{what} is {written!r}, which quotum takes as no limit. It enforces amounts from 0 to {largest:,}.{advice}")
 
 
+def sentences(why: str, advice: str) -> str:
+    return f"{why[0].upper()}{why[1:]}. {advice[0].upper()}{advice[1:]}."
+
+
 def hint(why: str, advice: str) -> None:
-    _warn(f"{why[0].upper()}{why[1:]}. {advice[0].upper()}{advice[1:]}.")
+    _warn(sentences(why, advice))
+
+
+def not_installed(advice: str) -> None:
+    hint("the callback of quotum was imported, but LiteLLM does not call it, so this pod enforces no limit", advice)
 
 
 def ignored_preset(config: Mapping[str, Any], running: str) -> None:

@@ -80,6 +80,7 @@ __all__ = [
     "routers",
     "select_router",
     "server_config",
+    "server_config_path",
     "spare_deployment",
     "steering",
     "stream_reader",
@@ -691,9 +692,16 @@ parallel_counter = _Question(
 
 # The content of the server's config file.
 server_config: _Question[Mapping[str, Any]] = _Question(
-    "a preset in LiteLLM's config is not applied",
+    "a preset in LiteLLM's config is not applied, and a mistake in that config does not stop the start",
     dict,
     lambda: sys.modules["litellm.proxy.proxy_server"].proxy_config.get_config_state(),
+)
+
+# The path of that file, or None if the config comes from a bucket.
+server_config_path: _Question[str | None] = _Question(
+    "a limit whose variable is unset is not reported",
+    lambda: None,
+    lambda: sys.modules["litellm.proxy.proxy_server"].user_config_file_path,
 )
 
 _no_key_release = _Question("LiteLLM may briefly count a key's finished stream against max_parallel_requests", lambda: None)

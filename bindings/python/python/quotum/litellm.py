@@ -25,7 +25,7 @@ import litellm
 import openai.resources  # noqa: F401
 from litellm.integrations.custom_logger import CustomLogger
 
-from . import _caller_limits, _candidates, _in_flight, _metrics, _middleware, _notices, _parallel, _preset, _private, _reports, _routers, _shutdown, _state, _stream_failures, _stream_finalizer, _stream_watch, _sync, _watch
+from . import _caller_limits, _candidates, _file_check, _in_flight, _installation, _metrics, _middleware, _notices, _parallel, _preset, _private, _reports, _routers, _shutdown, _state, _stream_failures, _stream_finalizer, _stream_watch, _sync, _watch
 from ._admission import Admission
 from ._denied import Denied
 from ._deployments import Deployments
@@ -56,6 +56,8 @@ class Callback(CustomLogger):
         reporter, parallel = _reports.Reporter(self.pod), _parallel.ParallelLimits(self.pod)
         caller_limits = _caller_limits.CallerLimits(self.pod) if self.holds_callers else None
         self._deployments = Deployments(self.pod, reporter, parallel, self.holds_callers)
+        if _routers.server() is not None and not _private.is_collector():
+            self._deployments.mistakes_of_file = _file_check.at_start(self.pod)
         self._admission = Admission(self._deployments, reporter, parallel, caller_limits)
         self._endings = Endings(self._deployments, reporter, caller_limits)
         self._sending = Sending(self._deployments, reporter, self._admission, self._endings)
@@ -83,7 +85,11 @@ class Callback(CustomLogger):
 
     def _poll(self, joins_empty: bool) -> bool:
         """Declares the models that have changed. Returns whether the pod has joined: one without traffic is a member too."""
-        if self not in litellm.callbacks and _routers.server() is None:
+        if _routers.server() is not None:
+            _installation.install_once(self)
+        if self not in litellm.callbacks:
+            if joins_empty and _routers.server() is not None:
+                _notices.not_installed(_installation.ADVICE)
             return False
         deployments = self._deployments.poll(joins_empty)
         if deployments and not self._has_seen_models:

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quotum::cluster::Cluster;
 use quotum::layer::Tokenizer;
-use quotum::telemetry::Telemetry;
+use quotum::telemetry::{Telemetry, Trouble};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -42,6 +42,8 @@ pub(super) enum Role {
 pub(super) struct Shared {
     pub(super) role: watch::Sender<Role>,
     pub(super) declared: Mutex<Vec<Declared>>,
+    /// Advice about LiteLLM's models. All workers have the same models, so the status shows the owner's.
+    pub(super) hints: Mutex<Vec<Trouble>>,
     /// The limits of a Python `Limiter`. If set, `declared` (LiteLLM's deployments) stays empty.
     pub(super) direct: Option<Mutex<Limits>>,
     /// The slots that this worker holds, by id.
@@ -68,6 +70,7 @@ impl Shared {
         Arc::new(Self {
             role: watch::Sender::new(Role::Disconnected("the worker is still starting".into())),
             declared: Mutex::default(),
+            hints: Mutex::default(),
             direct: direct.map(Mutex::new),
             leases: Mutex::default(),
             settings,
@@ -107,6 +110,10 @@ impl Shared {
 
     pub(super) fn declared(&self) -> Vec<Declared> {
         self.declared.lock().ignore_poison().clone()
+    }
+
+    pub(super) fn hints(&self) -> Vec<Trouble> {
+        self.hints.lock().ignore_poison().clone()
     }
 
     /// Returns the tokenizers of these deployments, without repetitions.

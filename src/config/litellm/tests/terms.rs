@@ -52,11 +52,11 @@ fn provider_setting_selects_the_counting_profile() {
 #[test]
 fn invalid_settings_are_errors() {
     for (terms, message) in [
-        ("{ kinds: sliding }", "kinds: is no term"),
+        ("{ kinds: sliding }", "kinds: is an unknown setting"),
         ("{ mode: strict, beta: 0.1 }", "beta: belongs into its mode. Write mode: { elastic: { beta: 0.05 } }"),
         ("{ mode: elastic, beta: 0.1 }", "beta: belongs into its mode"),
-        ("sliding", "quotum: has no terms: expected a map of settings"),
-        ("[{ kind: sliding }]", "quotum: has no terms"),
+        ("sliding", "quotum: must be a map of settings, but is"),
+        ("[{ kind: sliding }]", "quotum: must be a map"),
         ("{ kind: true }", "kind"),
         ("{ mode: true }", "mode"),
         ("{ reserve: [learned] }", "reserve: is not a text"),
