@@ -33,6 +33,7 @@ mod layer {
     mod dry_run;
     mod order;
     mod pod;
+    mod prediction;
     mod preset;
     mod requests;
     mod reservations;

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use crate::Claim;
+use crate::{Claim, Quota};
 
 /// Receives reports on estimate accuracy and on per-caller usage.
 pub trait Observer: Send + Sync + fmt::Debug {
@@ -21,6 +21,10 @@ pub trait Observer: Send + Sync + fmt::Debug {
     /// Records that a request has to wait or is rejected only because its caller's other requests reserve their bounds.
     #[doc(hidden)]
     fn held_by_bounds(&self, _each: &str, _who: &str) {}
+
+    /// Records a request that an observed quota of its caller would have rejected after a wait for refunds.
+    #[doc(hidden)]
+    fn would_wait_in_vain(&self, _each: &str, _who: &str, _quota: Quota) {}
 
     /// Records the amount charged to a caller that has its own limits. `each` is the kind of caller, such as `key`.
     fn used_by(&self, _each: &str, _who: &str, _used: Claim) {}
@@ -59,6 +63,10 @@ impl<O: Observer> Observer for Both<O> {
 
     fn unmetered(&self, deployment: &str, path: &str) {
         self.0.unmetered(deployment, path);
+    }
+
+    fn would_wait_in_vain(&self, each: &str, who: &str, quota: Quota) {
+        self.0.would_wait_in_vain(each, who, quota);
     }
 
     fn used_by(&self, each: &str, who: &str, used: Claim) {

@@ -183,16 +183,16 @@ impl<'a> Future for Acquire<'a> {
 
         // (NotAsked | Parked) => Done
         this.state = Waiting::Done;
-        Poll::Ready(match admission {
-            Admission::Admitted(at, charged) => {
-                let mut permit = this.handle.permit_charged(this.claim, at, charged);
-                let waited = handle.deployment.inner.clock.now().since(requested_at);
-                permit.waited_ms = waited.as_millis().min(u128::from(u32::MAX)) as u32;
-                Ok(permit)
-            }
-            Admission::Denied(denied) => Err(denied),
+        let mut permit = match admission {
+            Admission::Admitted(at, charged) => this.handle.permit_charged(this.claim, at, charged),
+            Admission::Waived(at, quota) => this.handle.waived_permit(this.claim, at, Some(quota)),
+            Admission::Denied(denied) => return Poll::Ready(Err(denied)),
             Admission::Queued(_) => unreachable!("handled above"),
-        })
+        };
+
+        let waited = handle.deployment.inner.clock.now().since(requested_at);
+        permit.waited_ms = waited.as_millis().min(u128::from(u32::MAX)) as u32;
+        Poll::Ready(Ok(permit))
     }
 }
 

@@ -336,6 +336,7 @@ impl Handle {
         let Decided { handle, admission, .. } = self.admit(claim, None, policy);
         match admission {
             Admission::Admitted(at, charged) => Ok(handle.permit_charged(claim, at, charged)),
+            Admission::Waived(at, quota) => Ok(handle.waived_permit(claim, at, Some(quota))),
             Admission::Denied(denied) => Err(denied),
             Admission::Queued(_) => unreachable!("a request that cannot wait is never queued"),
         }

@@ -136,6 +136,8 @@ pub(super) struct Deployment {
     pub(super) heavy_hitters: Option<(Arc<HeavyHitters>, Handle)>,
     /// The deployment that replaced this one in a reconfiguration.
     pub(super) successor: OnceLock<Handle>,
+    /// Set only in the copy that a permit owns, if this observed quota would have rejected its request.
+    pub(super) exceeded: Option<crate::Quota>,
 }
 
 impl Deployment {
@@ -171,6 +173,7 @@ impl Deployment {
             classes,
             heavy_hitters,
             successor,
+            exceeded: None,
         }
     }
 }

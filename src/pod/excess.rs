@@ -14,11 +14,7 @@ pub(super) fn of(limiter: &Limiter, limit: &Limit, reserves_bound: impl Fn(&str)
     let may_be_cut_off =
         limiter.with_ledger(|ledger, _| ledger.fleet().attached && ledger.lost_pods() != LostPods::Keep);
     let other_cause = if may_be_cut_off { " A pod or site that was cut off can also cause it." } else { "" };
-    let resolve = if limiter.is_dry_run() {
-        "To enforce the limit, restart the pods without QUOTUM_DRY_RUN.".to_owned()
-    } else {
-        advice(limit, unit, is_bound) + other_cause
-    };
+    let resolve = advice(limit, unit, is_bound) + other_cause;
 
     Some(Excess {
         quota: excess.quota.to_string(),

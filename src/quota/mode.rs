@@ -30,7 +30,8 @@ pub enum Mode {
         /// The part of the limit that is held back for unreported usage.
         margin: Margin,
     },
-    /// Counts usage and makes decisions, but never rejects a request. Use it to try out a limit.
+    /// Counts usage and makes decisions, but never rejects a request. Use it to try out a limit. A request that would
+    /// have been rejected takes no quota.
     Observe,
 }
 

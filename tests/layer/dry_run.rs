@@ -50,14 +50,14 @@ async fn layer_serves_requests_beyond_every_kind_of_limit() {
 
     assert!(open.iter().all(|response| response.status() == 200));
     let expected = json!({
-        "d//rate": 2, "d//parallel_requests": 2,
+        "d//rate": 0, "d//parallel_requests": 2,
         "/user/requests per 100d": 2, "/user/parallel_requests": 2, "/user/usd per 100d": 3,
     });
     assert_eq!(would_refuse(&pod).await, expected);
 }
 
 #[tokio::test]
-async fn handles_admit_and_charge_beyond_their_limits_also_after_a_reconfiguration() {
+async fn handles_admit_beyond_their_limits_and_charge_only_budgets_also_after_a_reconfiguration() {
     let (_, pod) = start().await;
     let limiter = pod.reconfigure(limits(Limiter::builder())).unwrap();
     let user = limiter.callers("user", [Quota::tokens(10).per(WINDOW)]).unwrap().caller(["a"]);
@@ -71,7 +71,8 @@ async fn handles_admit_and_charge_beyond_their_limits_also_after_a_reconfigurati
         account.acquire(cost).await.unwrap().settle(cost);
     }
 
-    assert_eq!(user.standings()[0].debt, 4);
+    assert_eq!((user.standings()[0].used, user.standings()[0].debt), (7, 0));
+    assert_eq!(account.standings()[0].remaining(), Usd::default());
     let expected = json!({"d//rate": 1, "/user/tokens per 100d": 3, "/user/usd per 100d": 1});
     assert_eq!(would_refuse(&pod).await, expected);
 }

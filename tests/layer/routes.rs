@@ -9,7 +9,7 @@ use quotum::{Budget, Builder, Clock, Timestamp, Usd};
 use crate::*;
 
 /// A clock that follows tokio's paused time, from 30 s into a minute.
-struct Virtual(tokio::time::Instant);
+pub(super) struct Virtual(pub(super) tokio::time::Instant);
 
 impl Clock for Virtual {
     fn now(&self) -> Timestamp {

@@ -270,7 +270,7 @@ fn observe_mode_admits_everything_and_counts_would_be_rejections() {
         let mut permit = handle.try_acquire(Claim::tokens(400)).expect("observe mode never rejects");
         permit.start();
     }
-    assert_eq!(used(&limiter, Unit::Tokens), 2_000);
+    assert_eq!(used(&limiter, Unit::Tokens), 800);
     assert_eq!(limiter.status().limits[0].observed, 3);
 }
 

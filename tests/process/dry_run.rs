@@ -73,10 +73,10 @@ fn usage_of_a_dry_run_is_shared_by_pods_and_kept_when_the_limit_is_enforced() {
     let fleet = Fleet::start_with(&[1_000_000; 3], &format!("proxy: {{ callers_file: '{file}' }}\n"));
     assert_eq!(fleet.pods.iter().flat_map(|pod| statuses(pod, 3)).collect::<Vec<_>>(), [200; 9]);
     let total: f64 = fleet.pods.iter().map(|pod| counted(pod, "", "team", "requests per year")).sum();
-    assert!(total >= 5.0, "{total}");
+    assert_eq!(total, 5.0);
     let pod = &fleet.pods[0];
     let limit = || pod.get_json("admin", "/budgets")["callers"][0]["limits"][0].clone();
-    until("all usage is known", || limit()["used"] == 9);
+    until("all usage is known", || limit()["used"] == 4);
     assert_eq!(limit()["observed"], true);
     folder.replace("callers.yaml", rule("strict"));
     pod.signal("HUP");
@@ -155,7 +155,8 @@ fn switch_observes_every_limit_but_still_authenticates() {
 
     assert_eq!(statuses(pod, 5), [200; 5]);
     assert_eq!(status_code(&pod.chat("authorization: Bearer mallory\r\n")), 401);
-    assert_eq!([counted(pod, "a", "", "rate"), counted(pod, "a", "", "usd per year")], [3.0, 2.0]);
+    // The team's limit would have rejected the requests before they reached the deployment's.
+    assert_eq!([counted(pod, "a", "", "rate"), counted(pod, "a", "", "usd per year")], [0.0, 2.0]);
     assert_eq!([counted(pod, "", "team", "requests per 100d"), counted(pod, "", "team", "usd per year")], [3.0, 2.0]);
 
     assert_eq!(status_code(&pod.chat(&format!("{AS_ALICE}x-stub-fault: 429\r\n"))), 429);
@@ -169,6 +170,22 @@ fn switch_observes_every_limit_but_still_authenticates() {
     pod.reload("quotum.yaml", &config(&limits.replace("amount: 2", "amount: 1")));
     until("the reload", || pod.metric(r#"quotum_config_reloads_total{result="changed"}"#) > 0.0);
     assert_eq!(statuses(pod, 2), [200; 2]);
+}
+
+#[test]
+fn switch_admits_a_request_that_names_a_model_of_a_limited_group() {
+    let rule = "{ each: [team, model_group], limits: [{ unit: requests, amount: 100, window: 60s }] }";
+    let file = format!("model_groups: {{ top: [premium] }}\n{}", callers(rule));
+    let config = "proxy: { callers_file: callers.yaml }\ndeployments: [\
+                  { model: m, upstream: STUB, unlimited: true }, { model: premium, upstream: STUB, unlimited: true }]";
+    let tools = json!([{"type": "advisor_20260301", "name": "advisor", "model": "premium"}]);
+    let body = json!({"model": "m", "max_tokens": 1, "messages": [{"role": "user", "content": "hi"}], "tools": tools});
+
+    for (is_dry_run, expected) in [("true", 200), ("false", 403)] {
+        let pod = Pod::with_stub_and_variables(config, &[("callers.yaml", &file)], &[("QUOTUM_DRY_RUN", is_dry_run)]);
+        let response = http_request(pod.addr("proxy"), "POST", "/v1/messages", AS_ALICE, &body.to_string());
+        assert_eq!(status_code(&response), expected, "{response}");
+    }
 }
 
 #[test]

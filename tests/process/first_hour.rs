@@ -81,14 +81,13 @@ fn corrected_url_ends_the_reports_of_the_old_deployment() {
 }
 
 #[test]
-fn excess_of_a_dry_run_is_not_reported_once_the_limit_is_enforced() {
+fn excess_of_a_dry_run_is_reported_neither_during_it_nor_afterwards() {
     let folder = Folder::new();
-    let limits = "limits: [{ unit: requests, amount: 1, window: 100d, at_once: true }]";
+    let limits = "limits: [{ unit: tokens, amount: 10000, window: 100d, at_once: true }]";
     let (pod, stub) = pod_and_stub(&folder, "/v1", &format!("mode: observe, {limits}"));
-    for _ in 0..3 {
-        assert_eq!(status_code(&pod.post_chat("", BODY)), 200);
-    }
-    until("the excess is reported", || pod.status()["limits"][0]["excess"].is_object());
+    assert_eq!(status_code(&pod.post_chat("x-stub-prompt-tokens: 20000\r\n", BODY)), 200);
+    until("the overrun is charged", || pod.status()["limits"][0]["quotas"][0]["used"].as_u64() > Some(10_000));
+    assert!(pod.status()["limits"][0]["excess"].is_null());
 
     pod.reload("quotum.yaml", &config(&format!("http://{}/v1", stub.addr("stub")), limits));
 

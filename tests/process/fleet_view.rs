@@ -120,7 +120,7 @@ fn a_team_counts_the_rejections_of_its_keys_and_of_deployments() {
 
     let shown = pod.printed_status();
     for text in [
-        "(3 requests per 30d)\n    3 used, 0 left\n",
+        "(3 requests per 30d): 3 used, 0 left\n",
         "per team (up to 9 each, dry run)",
         "per key (up to 8 each)",
         "red: 2 requests, 60 tokens, 2 rejected (2 by other limits) since ",
@@ -142,7 +142,6 @@ fn status_shows_an_excess_with_the_settings_that_prevent_it() {
         ("", "input_tokens", 11_999, "1 (under 1%)", "use `reserve: bound`".to_owned()),
         ("reserve: bound", "tokens", 10_000, "14,000 (140%)", format!("{max_tokens}, and {no_bound}")),
         ("reserve: bound", "output_tokens", 10_000, "2,000 (20%)", max_tokens.to_owned()),
-        ("mode: observe", "requests", 1, "1 (100%)", "use `mode: strict`".to_owned()),
     ] {
         let config = format!(
             "deployments: [{{ id: east, model: m, upstream: 'http://{}/v1', \

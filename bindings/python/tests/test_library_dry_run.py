@@ -30,7 +30,7 @@ def test_no_limit_rejects(monkeypatch, joins):
             limiter.acquire("m", 50).settle(50)
             user.acquire(8).settle(8)
             user.try_acquire(8).settle(8)
-        assert user.standing()[0].remaining == 0
+        assert user.standing()[0].used == 8
 
         if joins:
             with urllib.request.urlopen(f"http://127.0.0.1:{port}/status") as response:

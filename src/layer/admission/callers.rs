@@ -30,7 +30,7 @@ use crate::layer::response::observation::Ending;
 use crate::layer::response::payer::{CallerLabels, Payer};
 use crate::layer::response::settle::Settle;
 use crate::poison::IgnorePoison;
-use crate::{BudgetDenied, Caller, Claim, Slot, Slots, Standing, Unit, Usd};
+use crate::{BudgetDenied, Caller, Claim, Permit, Slot, Slots, Standing, Unit, Usd};
 
 /// Maximum number of times that a request reserves again because its window ended before it was sent. Once is usually
 /// enough.
@@ -134,6 +134,8 @@ pub struct CallerAdmission<'a> {
     pub(crate) deadline: Option<Instant>,
     /// The observed limits that would have rejected the request. `None` is a limit on requests in flight.
     pub exceeded: Vec<(Owner, Option<crate::Quota>)>,
+    /// Whether one of them is a rate limit. The request then takes no quota from any observed rate limit.
+    pub(super) is_waived: bool,
 }
 
 #[derive(Debug, Default)]
@@ -153,8 +155,11 @@ pub(super) struct CallerHold<'a> {
 }
 
 impl CallerHold<'_> {
-    /// Keeps the reservations for the attempt of a request that has been admitted.
-    pub(super) fn keep(self) {
+    /// Keeps the reservations for the attempt of a request that has been admitted with this `permit`.
+    pub(super) fn keep(mut self, permit: &Permit<'_>) {
+        if self.admission.is_waived || permit.exceeded().is_some() {
+            self.reservations.iter_mut().for_each(CallerReservation::waive);
+        }
         self.admission.state().queued = None;
     }
 }
@@ -178,6 +183,7 @@ impl<'a> CallerAdmission<'a> {
         reservations: Vec<CallerReservation>,
         metrics: &'a dyn Metrics,
     ) -> Self {
+        let is_waived = reservations.iter().any(CallerReservation::is_waived);
         let state = Mutex::new(State { reservations, ..State::default() });
         Self {
             payers,
@@ -189,6 +195,7 @@ impl<'a> CallerAdmission<'a> {
             was_queued: false,
             deadline: None,
             exceeded: Vec::new(),
+            is_waived,
         }
     }
 
@@ -272,7 +279,8 @@ impl<'a> CallerAdmission<'a> {
             // A request that an enforced limit would only have delayed is not reported as one that it would reject.
             let may_wait = !max().burst_wait.is_zero();
             let exceeded = Box::pin(observe(&payers.observed, &demand, &mut reservations, may_wait)).await;
-            for (caller, quota) in exceeded {
+            if let Some((caller, quota)) = exceeded {
+                self.is_waived = true;
                 self.would_refuse(caller, Some(quota));
             }
         }
@@ -376,7 +384,7 @@ impl<'a> CallerAdmission<'a> {
         if reservations.is_empty() {
             reservations = Box::pin(try_reserve(enforced, &self.demand, arrived)).await?;
             // The result is ignored, because observed limits report a request only at its first reservation.
-            Box::pin(observe(observed, &self.demand, &mut reservations, false)).await;
+            Box::pin(observe(observed, &self.demand, &mut reservations, true)).await;
         }
         Ok(Some(CallerHold { admission: self, reservations }))
     }

@@ -18,7 +18,7 @@ use crate::layer::poll_queue::Place;
 use crate::layer::price::blocked::Owner;
 use crate::layer::price::spend::{BudgetPayer, Spend};
 use crate::protocols::deployments::queue::WaitLength;
-use crate::{Handle, Permit, Slot, Usd};
+use crate::{Handle, Mode, Permit, Slot, Usd};
 
 /// The requested model, or one of its fallbacks.
 #[derive(Clone, Copy, Debug, Default)]
@@ -66,6 +66,8 @@ pub(super) struct Reserver<'a> {
     pub(super) metrics: &'a dyn Metrics,
     pub(super) stopwatch: Stopwatch,
     pub(super) was_queued: AtomicBool,
+    /// Whether an observed rate limit of the caller would have rejected the request.
+    pub(super) is_waived: bool,
 }
 
 // Futures are boxed where they would otherwise enlarge the future of requests without such limits.
@@ -110,7 +112,7 @@ impl<'a> Reserver<'a> {
             self.metrics.would_refuse(&Owner::Deployment(limit_id(candidate).into()), None);
         }
         if let Some(callers) = callers {
-            callers.keep();
+            callers.keep(&permit);
         }
         Ok(Granted { candidate, handle, permit, spend, slot })
     }
@@ -204,6 +206,14 @@ impl<'a> Reserver<'a> {
         let sizing = Sizing::new(&deployment.meter, call, prompts, handle.class_index());
         let claim = sizing.claim(estimate);
         let outlook = || sizing.outlook();
+
+        // A request that its caller's limits would have rejected would never have reached the deployment.
+        let is_observed = handle.policy().mode == Mode::Observe;
+        if is_observed && self.is_waived {
+            return Ok((handle, handle.waived_permit(claim, handle.now(), None).into_owned()));
+        }
+        // An observed limit decides on the first try, so that must include the quota of peers.
+        let wait = if is_observed && wait == QuotaWait::None { QuotaWait::Peers } else { wait };
 
         let begun = Instant::now();
         // The larger claim is optional, so it is taken only if this pod has that much now.

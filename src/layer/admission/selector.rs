@@ -58,6 +58,7 @@ where
             metrics: metrics.unwrap_or(&()),
             stopwatch: Default::default(),
             was_queued: false.into(),
+            is_waived: false,
         };
         Self {
             reserver,
@@ -90,7 +91,14 @@ where
     pub fn with_callers(mut self, callers: &'a CallerAdmission<'a>) -> Self {
         self.reserver.callers = Some(callers);
         self.reserver.stopwatch.set_caller_deadline(callers.deadline);
-        self.after_burst(callers.waited)
+        self.waived(callers.is_waived).after_burst(callers.waited)
+    }
+
+    /// Declares whether an observed rate limit of the caller would have rejected the request. It then takes no quota
+    /// from observed deployments.
+    pub fn waived(mut self, is_waived: bool) -> Self {
+        self.reserver.is_waived |= is_waived;
+        self
     }
 
     /// Continues a request that has `waited` for refunds, which does not count against `wait`.

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::caller_debt::{self, repay};
 use super::caller_rejection::{CallerRejection, last_part, least_of};
-use super::caller_reservation::{CallerReservation, Part};
+use super::caller_reservation::{CallerReservation, Part, Unreserved};
 use super::caller_slow_start::{Repaid, is_short};
 use super::payer::{CallerLabels, Payer};
 use crate::layer::estimate::callers::{Ticket, span};
@@ -62,25 +62,26 @@ pub(in crate::layer) async fn try_reserve<'a>(
 }
 
 /// Like [`reserve`] for limits in `observe` mode, which reject nothing. Adds the reservations to `paid`, and returns
-/// the limits that would have rejected the request. If it `may_wait`, they exclude those that it would have waited for.
+/// the limit that would have rejected the request, in which case they take no quota. If the request `may_wait`, a limit
+/// that it would have waited for decides at its settlement.
 pub async fn observe<'a>(
     payers: &'a [Payer],
     demand: &Demand,
     paid: &mut Vec<CallerReservation>,
     may_wait: bool,
-) -> Vec<(&'a CallerLabels, Quota)> {
-    let mut exceeded = Vec::new();
+) -> Option<(&'a CallerLabels, Quota)> {
     if demand.is_free {
-        return exceeded;
+        return None;
     }
 
+    let mut exceeded = None;
     for payer in payers {
         let mut reservation = payer.reserve(demand, None).await.unwrap_or_else(|rejection| {
             if !(may_wait && (rejection.awaits_refunds() || rejection.awaits_peer(false))) {
-                exceeded.push((&payer.shown, rejection.denied().by()));
+                exceeded.get_or_insert((&payer.shown, rejection.denied().by()));
             }
-            // Nothing is reserved, but the caller is still charged once the usage is known.
-            CallerReservation::new(payer, demand, Err((payer.caller.clone(), rejection.claim)))
+            let unreserved = Unreserved { claim: rejection.claim, awaited: Some(payer.clone()) };
+            CallerReservation::new(payer, demand, Err(unreserved))
         });
         reservation.is_observed = true;
 
@@ -88,6 +89,10 @@ pub async fn observe<'a>(
         let mut reported = paid.iter().flat_map(|earlier| &earlier.shown);
         reservation.shown.take_if(|own| reported.any(|shown| shown.each == own.each));
         paid.push(reservation);
+    }
+
+    if exceeded.is_some() {
+        paid.iter_mut().for_each(CallerReservation::waive);
     }
     exceeded
 }

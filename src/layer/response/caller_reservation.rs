@@ -5,17 +5,17 @@ use super::caller_slow_start::{Repaid, Seen, is_short};
 use super::charged_window::ChargedWindow;
 use super::payer::{CallerLabels, Payer};
 use crate::layer::estimate::callers::Ticket;
-use crate::layer::estimate::demand::Demand;
+use crate::layer::estimate::demand::{Capacity, Demand};
 use crate::layer::observer::Observer;
 use crate::layer::precedence::Overtaking;
 use crate::limiter::InFlight;
-use crate::{Caller, CallerPermit, Claim, Unit};
+use crate::{CallerPermit, Claim, Unit};
 
 /// A request's reservation in one payer's limits. On drop, it is refunded before the ticket frees the turn.
 #[derive(Debug)]
 pub struct CallerReservation {
-    /// The error is a claim that an observed limit would have rejected. The caller is charged when its usage is known.
-    pub(super) part: Result<Part, (Caller, Claim)>,
+    /// Only an observed limit admits a request without a reservation.
+    pub(super) part: Result<Part, Unreserved>,
     /// The bound in windows of over a minute, if `part` covers only the others because they are `repaid`.
     pub(super) long: Option<Box<Part>>,
     pub(super) repaid: Option<Box<Repaid>>,
@@ -26,6 +26,15 @@ pub struct CallerReservation {
     pub(super) is_observed: bool,
     /// `None` if another reservation of the request reports this caller's usage.
     pub(super) shown: Option<CallerLabels>,
+}
+
+/// The claim of a request that observed limits have let through without quota.
+#[derive(Debug)]
+pub(super) struct Unreserved {
+    pub(super) claim: Claim,
+    /// The caller for whose quota the request would have waited, and who is charged once its usage is known. `None` if
+    /// the request is waived: it would have been rejected, and so takes no quota.
+    pub(super) awaited: Option<Payer>,
 }
 
 /// One claim in some of a caller's limits.
@@ -72,14 +81,42 @@ impl Part {
 }
 
 impl CallerReservation {
-    pub(super) fn new(payer: &Payer, demand: &Demand, part: Result<Part, (Caller, Claim)>) -> Self {
+    pub(super) fn new(payer: &Payer, demand: &Demand, part: Result<Part, Unreserved>) -> Self {
         let shown = Some(payer.shown.clone());
         Self { part, long: None, repaid: None, ticket: None, demand: *demand, is_observed: false, shown }
     }
 
     /// Returns the reserved amounts.
     pub fn claim(&self) -> Claim {
-        self.part.as_ref().map_or_else(|(_, claim)| *claim, |part| part.permit.claim())
+        self.part.as_ref().map_or_else(|unreserved| unreserved.claim, |part| part.permit.claim())
+    }
+
+    /// Returns whether an observed rate limit would have rejected the request.
+    pub(in crate::layer) fn is_waived(&self) -> bool {
+        self.part.as_ref().is_err_and(|unreserved| unreserved.awaited.is_none())
+    }
+
+    /// Refunds the reservation of an observed limit for good, because the request would have been rejected.
+    pub(in crate::layer) fn waive(&mut self) {
+        if !self.is_observed {
+            return;
+        }
+
+        self.part = Err(Unreserved { claim: self.claim(), awaited: None });
+        self.long = None;
+        self.repaid = None;
+        self.ticket = None;
+    }
+
+    /// Returns whether the request would have waited for its caller's refunds in vain, and reports it if so. Ask when
+    /// its response has ended, because by then the requests ahead of it have usually settled.
+    pub(super) fn report_vain_wait(&self, observer: &dyn Observer) -> bool {
+        let Err(Unreserved { awaited: Some(Payer { caller, shown, .. }), .. }) = &self.part else { return false };
+        let capacity = Capacity::of(caller.quotas());
+        let Some(quota) = caller.short_quota(|quota| self.demand.least(capacity, quota)) else { return false };
+
+        observer.would_wait_in_vain(&shown.each, &shown.who, quota);
+        true
     }
 
     /// Returns whether the caller's history takes an unreported prompt for a cache hit, or `None` if none is kept.
@@ -107,8 +144,8 @@ impl CallerReservation {
 
     /// Returns the windows of token limits that a settlement now would be charged to.
     pub(super) fn windows(&self) -> Vec<ChargedWindow> {
-        if let Err((caller, _)) = &self.part {
-            return ChargedWindow::of_tokens(caller, None);
+        if let Err(Unreserved { awaited: Some(payer), .. }) = &self.part {
+            return ChargedWindow::of_tokens(&payer.caller, None);
         }
         self.permits()
             .filter_map(|permit| Some(ChargedWindow::of_tokens(&permit.caller()?, Some(permit))))
@@ -147,8 +184,8 @@ impl CallerReservation {
 
         let ticket = self.ticket.as_ref();
         match (self.part, self.repaid.zip(ticket)) {
-            // An observed limit would have rejected the request, so nothing was reserved.
-            (Err((caller, _)), _) => caller.charge(actual),
+            (Err(Unreserved { awaited: Some(payer), .. }), _) => payer.caller.charge(actual),
+            (Err(_), _) => {}
             (Ok(part), None) => part.settle(actual, ticket),
             (Ok(part), Some((repaid, own))) => {
                 // The known overrun is charged separately, so the reservation is settled with only the rest.

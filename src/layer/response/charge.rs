@@ -163,6 +163,16 @@ impl Charge {
         self.open.as_mut().map(|open| std::mem::take(&mut open.callers)).unwrap_or_default()
     }
 
+    /// Returns whether an observed rate limit of the request's caller would have rejected it.
+    pub fn is_waived(&self) -> bool {
+        self.open.as_ref().is_some_and(|open| open.callers.iter().any(CallerReservation::is_waived))
+    }
+
+    /// Refunds the reservations in its caller's observed rate limits, for a request that would have been rejected.
+    pub fn waive(&mut self) {
+        self.open.iter_mut().flat_map(|open| &mut open.callers).for_each(CallerReservation::waive);
+    }
+
     /// Attaches the attempt's price and its reservations in budgets.
     pub fn attach_spend(&mut self, spend: Option<Box<Spend>>) {
         if let Some(open) = &mut self.open {
@@ -412,7 +422,7 @@ impl Open {
 
     /// Replaces all reservations by the amounts for this ending.
     fn settle(
-        self,
+        mut self,
         spend: &mut Option<Box<Spend>>,
         seen: &Observation,
         ending: Ending,
@@ -451,8 +461,16 @@ impl Open {
         let unpaid = seen.tally.prompt().unwrap_or(0).saturating_sub(tokens.input);
         let cached = seen.tally.cache_use().read;
         let deployment = self.meter.after_cache_refund(deployment, cached.saturating_sub(unpaid));
-        if let Some(permit) = self.permit {
-            permit.settle_claim(deployment);
+
+        // A request that would have been rejected after its wait takes no quota from observed rate limits.
+        let is_waived = self.callers.iter().any(|caller| caller.report_vain_wait(&*self.observer));
+        if is_waived {
+            self.callers.iter_mut().for_each(CallerReservation::waive);
+        }
+        match self.permit {
+            Some(permit) if is_waived && permit.is_observed() => permit.refund(),
+            Some(permit) => permit.settle_claim(deployment),
+            None => {}
         }
 
         let charged_to_caller = (!self.callers.is_empty()).then(|| caller.amount(Unit::Tokens));

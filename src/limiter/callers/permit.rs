@@ -112,7 +112,7 @@ impl CallerPermit {
     /// Returns each quota with the start of the window in which it was charged.
     pub fn charged(&self) -> impl Iterator<Item = (Quota, Timestamp)> + '_ {
         let limits = self.of.iter().flat_map(|of| &of.limits);
-        limits.map(|limited| limited.quota).zip(self.starts)
+        limits.map(|limited| limited.quota).zip(self.starts).filter(|(_, start)| *start != UNCHARGED)
     }
 }
 

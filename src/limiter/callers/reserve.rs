@@ -18,7 +18,7 @@ use crate::ledger::LongQuota;
 use crate::membership::view::wait_for_peers;
 use crate::protocols::long_windows::{self, Rejection};
 use crate::protocols::short_windows::{Admission, Figures, RejectReason, Request, Ticket, Usage};
-use crate::quota::{Claim, Denied, MAX_OBEYED_DELAY, Obstacle, Quota, Standing, Timestamp};
+use crate::quota::{Claim, Denied, MAX_OBEYED_DELAY, Obstacle, Quota, Standing, Timestamp, split_name};
 
 /// How long one try waits for the replica that holds its caller's rights. It is long because no other replica can
 /// reply instead. With one of 30 replicas paused for 100 ms per second, a wait of 20 ms rejects 0.4% of all requests,
@@ -58,6 +58,14 @@ impl Caller {
                 Err(denied) => return self.admit_in_dry_run(claim, denied),
             },
         };
+        Ok(CallerPermit::new(of, self.id, claim, starts))
+    }
+
+    /// Like [`Caller::try_acquire`], but it also rejects in a dry run.
+    #[cfg(feature = "tower")]
+    pub(super) fn try_acquire_enforced(&self, claim: Claim) -> Result<CallerPermit, CallerDenied> {
+        let of = self.for_request();
+        let starts = self.reserve_rest(of, claim, [UNCHARGED; MAX_LIMITS], self.of.inner.now_for_callers())?;
         Ok(CallerPermit::new(of, self.id, claim, starts))
     }
 
@@ -139,15 +147,19 @@ impl Caller {
         self.acquire_each(claim, &mut None, true).await
     }
 
-    /// Returns the rejection, except in a dry run. There it is counted, and the claim is charged beyond the quotas.
+    /// Returns the rejection, except in a dry run. There it is counted, and only a budget is charged, even beyond its
+    /// amount.
     #[cold]
     fn admit_in_dry_run(&self, claim: Claim, denied: CallerDenied) -> Result<CallerPermit, CallerDenied> {
         let Some(overridden) = &self.of.inner.dry_run else { return Err(denied) };
         overridden.count(&denied.template, denied.denied.by());
 
         let mut starts = [UNCHARGED; MAX_LIMITS];
-        for (start, limited) in starts.iter_mut().zip(&self.of.limits) {
-            *start = charge_now(&self.of, limited, self.id, claim.amount(limited.quota.unit()));
+        let (_, is_budget) = split_name(&self.of.name);
+        if is_budget {
+            for (start, limited) in starts.iter_mut().zip(&self.of.limits) {
+                *start = charge_now(&self.of, limited, self.id, claim.amount(limited.quota.unit()));
+            }
         }
         Ok(CallerPermit::new(&self.of, self.id, claim, starts))
     }
@@ -267,7 +279,7 @@ impl Caller {
     }
 
     /// Returns the status of the first quota, and the part of its `used` that no replica has reported as used.
-    #[cfg(feature = "server")]
+    #[cfg(feature = "commands")]
     pub(crate) fn standing_with_unreported(&self) -> Option<(Standing, u64)> {
         let (standing, usage) = self.standing(self.of.limits.first()?, false);
         Some((standing, standing.used.saturating_sub(usage.used)))
@@ -296,7 +308,10 @@ impl Caller {
                 let fleet = self.of.inner.snapshot(window.start(), now);
                 // A caller without an account has used nothing.
                 let new = Figures { fleet: Usage { left: limit, ..Usage::default() }, here: limit, owed: 0 };
-                (table.shard(self.id).accounts.figures(self.id, was_exhausted, &fleet, now).unwrap_or(new), 0)
+                let accounts = &table.shard(self.id).accounts;
+                // The same holds for an account that only `query_limit` has opened.
+                let is_placeholder = limit > 1 && accounts.limit(self.id, now) == Some(1);
+                (accounts.figures(self.id, was_exhausted, &fleet, now).filter(|_| !is_placeholder).unwrap_or(new), 0)
             }
             Accounts::Long(quota) => {
                 let key = long::account(quota, self.id, now);
@@ -409,7 +424,13 @@ impl Caller {
     /// Returns whether some quota is short of `needed` until its window ends.
     #[cfg(feature = "tower")]
     pub(crate) fn is_short_of(&self, needed: impl Fn(Quota) -> u64) -> bool {
-        self.of.limits.iter().any(|limited| self.lacks(limited, needed(limited.quota)))
+        self.short_quota(needed).is_some()
+    }
+
+    /// Returns the first quota that is short of `needed` until its window ends.
+    #[cfg(feature = "tower")]
+    pub(crate) fn short_quota(&self, needed: impl Fn(Quota) -> u64) -> Option<Quota> {
+        self.of.limits.iter().find(|limited| self.lacks(limited, needed(limited.quota))).map(|limited| limited.quota)
     }
 
     /// Returns the status of each quota, with what is left of it after settled usage, and what requests in flight hold.

@@ -43,7 +43,7 @@ impl Caller {
 
             // `here` is the part of the amount that this replica can spend without asking a peer.
             let here = caller.standings().iter().fold(amount, |min, standing| min.min(standing.spendable));
-            let paid = caller.try_acquire(Claim::NOTHING.with(unit, here)).map_or(0, |mut permit| {
+            let paid = caller.try_acquire_enforced(Claim::NOTHING.with(unit, here)).map_or(0, |mut permit| {
                 // A started permit stays charged when it is dropped.
                 permit.start();
                 here

@@ -153,7 +153,8 @@ impl Callers {
     /// Builds the table of the rules that apply at `now` and activates it, with the file's issuers and `overruns`.
     fn apply(&self, read: &callers::Callers, now: Timestamp) -> Result<(), StartError> {
         let Templates { all: templates, with_budgets: budget_templates } = self.templates(read, now)?;
-        let enforced_groups = enforced_groups(read, now);
+        let is_enforced = !self.limiter.is_dry_run();
+        let enforced_groups = if is_enforced { enforced_groups(read, now) } else { Default::default() };
         let keys = self.keys(read)?;
         let identity_headers = read.keys.values().flat_map(|known| known.headers.values().cloned()).collect();
         let slot_rules = SlotRules::new(&self.limiter, read, now)?;
@@ -162,7 +163,8 @@ impl Callers {
         self.verifier.set_issuers(&read.issuers);
 
         let depends_on_model = |label: &String| label == MODEL || read.model_groups.define(label);
-        let limits_models = read.rules_at(now).any(|rule| rule.labels.iter().any(depends_on_model) && rule.rejects());
+        let limits_models =
+            is_enforced && read.rules_at(now).any(|rule| rule.labels.iter().any(depends_on_model) && rule.rejects());
         let issuers = read.issuers.clone();
         let known = CallerTable {
             templates,

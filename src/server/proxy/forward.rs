@@ -352,7 +352,9 @@ async fn reserve_caller_quota(
 fn record_dry_run(routed: &Routed<'_>, failover: &mut Failover<'_>, granted: &Granted<'_>) {
     let budgets = failover.count_dry_run(granted);
     if let Some(trace) = Trace::of(&routed.head.parts) {
-        trace.add_would_refuse(|| [budgets, granted.candidate.to.exceeded_limits(granted.slot.as_ref())].concat());
+        trace.add_would_refuse(|| {
+            [budgets, granted.candidate.to.exceeded_limits(&granted.permit, granted.slot.as_ref())].concat()
+        });
     }
 }
 

@@ -9,7 +9,7 @@ use crate::layer::admission::selector::{Bill, Request};
 use crate::layer::parts::{Blocked, BudgetPayer, CallerEstimates, Owner, Prompts, Quote, Spend};
 use crate::quota::budget_name;
 use crate::telemetry::DryRun;
-use crate::{Budget, Budgets, CallersError, Limiter, Mode, Slot};
+use crate::{Budget, Budgets, CallersError, Limiter, Mode, Permit, Slot};
 
 /// The name under which all deployments' budgets are counted, each with its id as the caller. It is part of every
 /// account's id, so it must be the same in every release.
@@ -96,12 +96,8 @@ impl Backend {
     }
 
     /// Returns the other limits that an attempt exceeds, which it can only in a dry run.
-    pub(in crate::server) fn exceeded_limits(&self, slot: Option<&Slot>) -> Vec<(Owner, String)> {
-        let standings = (self.configured.mode == Mode::Observe).then(|| self.limits.handle.standings());
-        // A debt is usage beyond this pod's rights, which the fleet's known usage may not show yet.
-        let exceeded =
-            standings.iter().flatten().filter(|standing| standing.debt > 0 || standing.used > standing.limit);
-        let quotas = exceeded.map(|standing| Some(standing.quota));
+    pub(in crate::server) fn exceeded_limits(&self, permit: &Permit<'_>, slot: Option<&Slot>) -> Vec<(Owner, String)> {
+        let quotas = permit.exceeded().into_iter().map(Some);
         // `None` stands for the limit on requests in flight.
         let all = quotas.chain(slot.is_some_and(Slot::is_over_limit).then_some(None));
         all.map(|quota| (Owner::Deployment(self.configured.id.as_str().into()), DryRun::of(quota))).collect()

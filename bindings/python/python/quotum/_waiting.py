@@ -119,7 +119,7 @@ class Journey:
     async def _wait_with_fallbacks(self, levels: list[dict[str, Any]], ask: Ask, payment: Payment | None) -> Granted | None:
         """Returns a reservation at the current model, or None as soon as a fallback has room."""
         # A call that fits at once does not pay for the search for its fallbacks.
-        if granted := await self._reserve(levels, ask, False, None, is_probe=True):
+        if granted := await self._reserve(levels, ask, False, payment, is_probe=True):
             return granted
         groups = _private.fallback_groups(self._router, {**self._request, "model": self._first}, self.call.model)
         if not all(groups.values()):
@@ -145,14 +145,15 @@ class Journey:
         self, levels: list[dict[str, Any]], ask: Ask, waits: bool, payment: Payment | None, is_probe: bool = False
     ) -> Granted:
         """Reserves at a deployment that the router still has. A probe that finds no room returns nothing."""
-        payment = payment if waits else None
+        own, payment = payment, payment if waits else None
         while True:
             if payment is not None:
                 await payment.reserve(waits=True)
             names = [list(level) for level in levels if level]
             paid = payment.held[0].number if payment is not None and payment.held else None
             waited = (self.stopwatch.waited["deployment"], self.stopwatch.waited["caller"]) if waits else (0.0, 0.0)
-            decision = self._deployments.pod.reserve(names, *ask, waits, paid, is_probe, *waited)
+            payments = [held.number for held in own.held] if own is not None else []
+            decision = self._deployments.pod.reserve(names, *ask, waits, paid, is_probe, *waited, payments)
             if (waits or is_probe) and not decision.done():
                 self.changes.watch(number for level in levels for number in level.values())
             try:

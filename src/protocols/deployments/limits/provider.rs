@@ -237,6 +237,12 @@ impl ProviderEstimates {
         self.store_own(reported.unit, Learned { limit: reported.limit, others, seen, at: snapshot.at }, true);
     }
 
+    /// Records the amount of a provider's limit, but not how much of it is left.
+    pub(crate) fn learn_amount(&mut self, at: Timestamp, reported: ProviderLimit) {
+        let limit = reported.limit.min(Quota::MAX_AMOUNT);
+        self.store_own(reported.unit, Learned { limit, others: 0, seen: None, at }, true);
+    }
+
     /// Estimates the usage per minute by clients outside this fleet, for a provider limit that resets every minute.
     fn used_by_others(&self, snapshot: UsageSnapshot, reported: ProviderLimit, used: u64) -> u64 {
         let passed = snapshot.at.unix_ms() % MINUTE.as_millis() as u64;

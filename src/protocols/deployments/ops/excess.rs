@@ -34,7 +34,7 @@ impl Deployments {
             let open = state.open.values().filter(|account| account.key == version);
             let open = open.map(|account| (account.window, account.used_against_amount(&state.ring)));
             let mut windows = Vec::from_iter(self.recent.of(&version, now).chain(open));
-            // Usage in an earlier dry run was not meant to stay within the limit.
+            // Usage in a dry run is not meant to stay within the limit.
             windows.retain(|(window, _)| window.start() >= self.limits[limit].dry_run_until);
             largest_excess(version.quota, &windows)
         });

@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::membership::Fleet;
 use crate::protocols::deployments::Deployments;
 use crate::protocols::deployments::limits::provider::{ESTIMATE_TTL, Learned, MINUTE, ProviderLimit, UsageSnapshot};
-use crate::quota::{Claim, EPSILON, KeyNo, LimitId, LimitNo, Quota, Timestamp, Unit, Window, WindowKind};
+use crate::quota::{Claim, EPSILON, KeyNo, LimitId, LimitNo, Mode, Quota, Timestamp, Unit, Window, WindowKind};
 
 impl Deployments {
     /// Takes a snapshot of the fleet's usage when a request is sent, to compare with the rate limit headers of its
@@ -32,6 +32,15 @@ impl Deployments {
     /// Records the limits that an upstream reported for a request sent at `snapshot`. An empty `reported` means that it
     /// rejected the request without giving figures.
     pub(crate) fn learn(&mut self, limit: LimitNo, snapshot: UsageSnapshot, reported: &[ProviderLimit]) {
+        // The provider also counts the requests that a dry run lets through without quota. They would pass for another
+        // client's usage, so an observed limit learns only the provider's amounts.
+        if self.limits[limit].mode == Mode::Observe {
+            for provider_limit in reported {
+                self.limits[limit].upstream.learn_amount(snapshot.at, *provider_limit);
+            }
+            return;
+        }
+
         for provider_limit in reported {
             self.limits[limit].upstream.learn(snapshot, *provider_limit);
         }

@@ -136,6 +136,8 @@ pub(crate) enum Admission {
     /// The request was admitted. Holds the time of the reservation and the counters that it was charged to, which
     /// together identify the charged windows.
     Admitted(Timestamp, Arc<[Counter]>),
+    /// This quota would have rejected the request, but it is only observed. Nothing was charged.
+    Waived(Timestamp, crate::quota::Quota),
     /// The request is queued, and [`Ledger::poll_served`](crate::ledger::Ledger::poll_served) will return the decision. If that
     /// returns this variant again, the caller should supply a fresh usage estimate.
     Queued(Ticket),
