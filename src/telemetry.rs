@@ -39,9 +39,11 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
-pub use self::budgets::{AccountUsage, Adjusted, BudgetReport, CallerFill, LimitUsage};
 #[cfg(feature = "server")]
-pub(crate) use self::budgets::{length_name, window_name};
+pub(crate) use self::budgets::length_name;
+#[cfg(feature = "commands")]
+pub(crate) use self::budgets::window_name;
+pub use self::budgets::{AccountUsage, Adjusted, BudgetReport, CallerFill, LimitUsage};
 pub use self::callers::{BusyCallers, CallerStatus, CallerUsage, CallersStatus};
 pub use self::classes::{Class, ClassQuota};
 pub use self::classic::classic;
@@ -462,6 +464,10 @@ impl Observer for Telemetry {
 
     fn held_by_bounds(&self, each: &str, who: &str) {
         self.held_by_bounds.record([each, who]);
+    }
+
+    fn would_wait_in_vain(&self, each: &str, who: &str, quota: crate::Quota) {
+        self.dry_run.count_caller(each, who, &DryRun::of(Some(quota)));
     }
 
     fn nearly_spent(&self, each: &str, _: &str) {

@@ -14,7 +14,6 @@ mod load;
 mod log;
 mod manual;
 mod ratelimit;
-mod table;
 #[cfg(test)]
 mod tests;
 mod usage;

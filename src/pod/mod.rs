@@ -7,6 +7,9 @@ pub mod admin;
 pub mod alone;
 #[cfg(feature = "commands")]
 #[doc(hidden)]
+pub mod budgets;
+#[cfg(feature = "commands")]
+#[doc(hidden)]
 pub mod commands;
 pub(crate) mod embedded;
 mod excess;
@@ -15,6 +18,7 @@ pub mod kubernetes;
 pub mod operator;
 pub mod preset;
 pub(crate) mod quantity;
+mod replaced;
 pub mod reread;
 pub mod settings;
 pub mod shutdown;

@@ -9,12 +9,13 @@ use std::time::Duration;
 use axum::Router;
 use axum::http::HeaderMap;
 
+use super::accounts::Sources;
 use super::auth::credentials::Credentials;
-use super::budgets::endpoint::{self, Sources};
 use crate::Limiter;
 use crate::cluster::Cluster;
 use crate::config::Secret;
 use crate::pod::admin::{self, AdminPod};
+use crate::pod::budgets::endpoint::{self, AccountSource};
 use crate::pod::preset::Choices;
 use crate::poison::IgnorePoison;
 use crate::telemetry::{AccountUsage, PodStatus, Telemetry};

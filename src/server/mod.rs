@@ -3,11 +3,11 @@
 //! Invariants: the addresses on standard output are already bound when they are printed, and a pod that shuts down
 //! gracefully transfers its rights to its peers before it exits.
 
+mod accounts;
 mod admin;
 mod announce;
 mod auth;
 mod background_files;
-mod budgets;
 mod callers_file;
 mod downstream;
 mod fd_limit;

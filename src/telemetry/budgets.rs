@@ -25,13 +25,16 @@ pub struct BudgetReport {
     pub callers_omitted: usize,
     /// Whether callers are left out because the client is not authorized to see their names.
     pub callers_hidden: bool,
+    /// How to find a caller that this pod does not list or know, if its limits come with its requests.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub advice: Option<String>,
     /// The change that a `POST` made.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub adjusted: Option<Adjusted>,
 }
 
 /// The usage of one caller, or of one deployment's budget.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct AccountUsage {
@@ -52,8 +55,35 @@ pub struct AccountUsage {
     /// The deployments that share a budget.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub deployments: Vec<String>,
+    /// Whether the configuration names the caller, or the fleet has usage or this pod a recent request of it. If not,
+    /// its name may be misspelt.
+    #[serde(skip_serializing_if = "Clone::clone")]
+    pub is_known: bool,
+    /// The requests that the caller's limits have rejected on this pod in the last 10 to 20 minutes.
+    #[serde(skip_serializing_if = "is_none")]
+    pub rejected: u64,
+    /// The requests that the caller's observed limits would have rejected on this pod since it started.
+    #[serde(skip_serializing_if = "is_none")]
+    pub would_reject: u64,
     /// The usage of each limit.
     pub limits: Vec<LimitUsage>,
+}
+
+impl Default for AccountUsage {
+    fn default() -> Self {
+        Self {
+            name: String::new(),
+            each: Vec::new(),
+            value: Vec::new(),
+            rule: None,
+            rule_expires_at_unix_ms: None,
+            deployments: Vec::new(),
+            is_known: true,
+            rejected: 0,
+            would_reject: 0,
+            limits: Vec::new(),
+        }
+    }
 }
 
 /// Fleet-wide usage of one limit in its current window. Amounts are in `unit`.
@@ -138,6 +168,11 @@ fn amount<S: Serializer>(amount: &f64, serializer: S) -> Result<S::Ok, S::Error>
 #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
 fn is_zero(amount: &f64) -> bool {
     *amount == 0.0
+}
+
+#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+fn is_none(count: &u64) -> bool {
+    *count == 0
 }
 
 /// How many callers one long limit tracks in its current window.

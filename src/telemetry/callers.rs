@@ -99,8 +99,19 @@ struct Kind {
 impl BusyCallers {
     /// Adds usage for the caller `who` of the kind `each`.
     pub fn record(&self, each: &str, who: &str, asked: CallerUsage) {
-        let end = who.char_indices().nth(MAX_NAME_CHARS).map_or(who.len(), |(at, _)| at);
-        self.record_at(each, &who[..end], asked, Instant::now());
+        self.record_at(each, truncated(who), asked, Instant::now());
+    }
+
+    /// Returns one caller's usage in the last 10 to 20 minutes.
+    pub fn recent(&self, each: &str, who: &str) -> CallerUsage {
+        let mut usage = CallerUsage::default();
+        if let Some(kind) = self.0.lock().ignore_poison().get_mut(each) {
+            kind.rotate(Instant::now());
+            for counts in [&kind.current, &kind.previous] {
+                usage.add(counts.get(truncated(who)).copied().unwrap_or_default());
+            }
+        }
+        usage
     }
 
     fn record_at(&self, each: &str, caller: &str, usage: CallerUsage, now: Instant) {
@@ -138,6 +149,10 @@ impl BusyCallers {
         });
         shown.collect()
     }
+}
+
+fn truncated(name: &str) -> &str {
+    name.char_indices().nth(MAX_NAME_CHARS).map_or(name, |(end, _)| &name[..end])
 }
 
 impl Kind {

@@ -103,6 +103,14 @@ impl DryRun {
         });
     }
 
+    /// Returns the number of one caller's requests that its limits would have rejected.
+    pub fn of_caller(&self, each: &str, who: &str) -> u64 {
+        let name: String = who.chars().take(MAX_NAME_CHARS).collect();
+        let all = self.0.lock().ignore_poison();
+        let of_kind = all.iter().filter(|([_, kind, _], _)| kind == each);
+        of_kind.filter_map(|(_, counts)| counts.callers.get(&name)).sum()
+    }
+
     /// Counts requests that a per-caller limit would have rejected, and whose callers have no names.
     pub fn count_unnamed(&self, each: &str, limit: &str, requests: u64) {
         let limit = ["", each, limit].map(str::to_owned);

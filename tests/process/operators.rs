@@ -154,6 +154,21 @@ fn callers_are_named_by_labels_or_by_the_hash_of_a_key() {
 }
 
 #[test]
+fn a_caller_shows_its_rejections_and_one_that_nothing_has_named_is_marked() {
+    let pod = &start(USERS, "unlimited: true", "");
+    assert_eq!(served(pod, BOB, 9), 7);
+    assert_eq!(get(pod, "each=key&value=81b637d8")["callers"][0]["rejected"], 1);
+    assert_prints(pod, "", 0, "WOULD REJECT\nkey=81b637d8 (bob)         1             0");
+
+    let is_known = |user: &str| get(pod, &format!("each=user&value={user}"))["callers"][0]["is_known"] != false;
+    assert!(is_known("alice") && !is_known("carol"));
+    assert_prints(pod, "user=carol", 0, "No such caller has been seen: user=carol");
+
+    assert_eq!(served(pod, "authorization: Bearer gateway\r\nx-user: carol\r\n", 1), 1);
+    assert!(is_known("carol"));
+}
+
+#[test]
 fn envoy_descriptors_are_named_by_domain_and_entries() {
     let folder = Folder::new();
     std::fs::create_dir(folder.path("rules")).unwrap();

@@ -5,7 +5,7 @@ use std::fmt::Display;
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
 use quotum::pod::commands::client::default_address;
-use quotum::pod::commands::{forget, status};
+use quotum::pod::commands::{budget, forget, status};
 use quotum::pod::terminal;
 
 use crate::background;
@@ -32,6 +32,15 @@ pub(crate) fn forget_command(py: Python<'_>, admin: Option<String>, replica: Opt
     let admin = admin.unwrap_or_else(default_address);
     let command = async move { forget::run(replica.as_deref(), &admin).await };
     background::wait(py, command)?.map_err(failure)
+}
+
+/// Runs `quotum budget`. `options` is a JSON object of its arguments. Raises `RuntimeError` if it fails.
+#[pyfunction]
+pub(crate) fn budget_command(py: Python<'_>, admin: Option<String>, options: &str) -> PyResult<()> {
+    let admin = admin.unwrap_or_else(default_address);
+    // An error in a `Value` has no line and column, which would mean nothing to the user.
+    let options = serde_json::from_str(options).and_then(serde_json::from_value).map_err(failure)?;
+    background::wait(py, async move { budget::run(options, &admin).await })?.map_err(failure)
 }
 
 fn failure(error: impl Display) -> PyErr {

@@ -45,6 +45,7 @@ fn _quotum(module: &Bound<'_, PyModule>) -> PyResult<()> {
 
     module.add_function(wrap_pyfunction!(background::stop, module)?)?;
     module.add_function(wrap_pyfunction!(commands::status_command, module)?)?;
+    module.add_function(wrap_pyfunction!(commands::budget_command, module)?)?;
     module.add_function(wrap_pyfunction!(commands::forget_command, module)?)?;
     module.add_function(wrap_pyfunction!(pod::election::leave_all, module)?)?;
     module.add_function(wrap_pyfunction!(draining::end_waiting, module)?)?;

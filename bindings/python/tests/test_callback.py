@@ -338,7 +338,8 @@ def test_every_limit_that_litellm_has_for_a_caller_is_found():
         user_id="alice", user_rpm_limit=3, team_id="red", team_tpm_limit=0, team_member_rpm_limit=2,
         team_metadata={"model_rpm_limit": {"gpt": 7}, "rpm_limit_type": "dynamic"}, end_user_id=None, end_user_rpm_limit=9,
     )  # fmt: skip
-    assert quotum._callers.payers(who, "gpt") == [
+    found = [{field: it for field, it in payer.items() if field != "names"} for payer in quotum._callers.payers(who, "gpt")]
+    assert found == [
         {"each": "key", "values": ["hash"], "shown": "d04b98f4", "tpm": 1_000},
         {"each": "key and model", "values": ["hash", "gpt"], "shown": "d04b98f4 x gpt", "tpm": 500},
         {"each": "user", "values": ["alice"], "shown": "alice", "rpm": 3},

@@ -9,7 +9,7 @@ use super::group::Dimension;
 use super::report::{Group, Report, Sums};
 use super::spreadsheet::text_cell;
 use crate::show::grouped;
-use crate::table::format_table;
+use quotum::pod::commands::table::format_table;
 
 /// The name of the total row.
 const TOTAL: &str = "TOTAL";

@@ -7,7 +7,7 @@ use super::options::Options;
 use super::rule::{Rule, STEPS, max};
 use crate::load::Kind;
 use crate::load::figures::ms;
-use crate::table::format_table;
+use quotum::pod::commands::table::format_table;
 
 pub(super) struct Report<'a> {
     options: &'a Options,

@@ -81,6 +81,34 @@ impl Caller {
         for caller in callers {
             caller.refresh();
         }
+        Self::all_replies(callers, timeout).await;
+    }
+
+    /// Asks for the amounts that these callers' requests have had in their current short windows, at any replica.
+    #[cfg(feature = "commands")]
+    pub(crate) async fn query_limits(callers: &[&Self], timeout: std::time::Duration) {
+        for caller in callers {
+            for table in caller.of.limits.iter().filter_map(CallerQuota::table) {
+                caller.of.inner.with_shard(table, caller.id, |part, fleet, now| {
+                    part.accounts.query_limit(caller.id, fleet, now);
+                });
+            }
+        }
+        Self::all_replies(callers, timeout).await;
+    }
+
+    /// Returns the first quota, which must have fixed windows, with the amount that [`Self::query_limits`] has found.
+    /// An amount of 1 is not returned, because the query itself names it.
+    #[cfg(feature = "commands")]
+    pub(crate) fn quota_of_requests(&self) -> Option<crate::Quota> {
+        let limited = self.of.limits.first()?;
+        let now = self.of.inner.now_for_callers();
+        let amount = limited.table()?.shard(self.id).accounts.limit(self.id, now)?;
+        (amount > 1).then(|| limited.quota.with_amount(amount))
+    }
+
+    #[cfg(feature = "tower")]
+    async fn all_replies(callers: &[&Self], timeout: std::time::Duration) {
         let replies = async {
             for caller in callers {
                 caller.replies().await;

@@ -12,8 +12,8 @@ use super::unsupported::unknown_model;
 use super::{Head, Proxy};
 use crate::layer::Family;
 use crate::layer::parts::refusal::Refusal;
+use crate::pod::budgets::account::Account;
 use crate::server::auth::model_access::ModelAccess;
-use crate::server::budgets::account::Account;
 
 pub(super) async fn show(State(proxy): State<Arc<Proxy>>, request: Request) -> Response<Body> {
     let (mut head, _) = Head::split(request);

@@ -217,8 +217,7 @@ class CallerLimits:
             _private.align_window(kind, str(descriptor["value"]), int(time.time()) // seconds * seconds, seconds)
         each, field = scope
         values = _split(str(descriptor["value"]), auth, field)
-        shown = [_callers.shown_key(values[0]), *values[1:]] if field == "api_key" else values
-        payer = Payer(each=f"{each} ({one_way})" if one_way else each, values=values, shown=" x ".join(shown))
+        payer = _callers.named_payer(f"{each} ({one_way})" if one_way else each, values, auth)
         if tpm:
             payer["tpm"] = tpm
         if rpm:

@@ -6,16 +6,15 @@ Covers keys, users, teams and other scopes. A field that the installed LiteLLM v
 from __future__ import annotations
 
 import contextlib
-import hashlib
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple, TypedDict
 
 import litellm
 
-from . import _notices
+from . import _caller_names, _notices
 from ._quotum import Pod
 
-__all__ = ["Payer", "amount_of", "asker", "declared_output", "payers", "priorities", "shown_key"]
+__all__ = ["Payer", "amount_of", "asker", "declared_output", "named_payer", "payers", "priorities"]
 
 
 class Payer(TypedDict, total=False):
@@ -25,6 +24,8 @@ class Payer(TypedDict, total=False):
     values: list[str]
     # The name that operators are shown.
     shown: str
+    # The parts of that name, by which they look the caller up.
+    names: list[_caller_names.Name]
     tpm: int
     rpm: int
     # The length of the window, if it is not a minute.
@@ -99,7 +100,7 @@ def _of_kind(kind: _Scope, auth: Any, model: str) -> Iterator[Payer]:
     for each, named, limits in ((kind.each, values, own), (f"{kind.each} and model", [*values, model], of_model)):
         tpm, rpm = amount_of(limits.get("tpm")), amount_of(limits.get("rpm"))
         if tpm or rpm:
-            payer = Payer(each=each, values=named, shown=" x ".join([_shown(kind, values), *named[len(values) :]]))
+            payer = named_payer(each, named, auth)
             if tpm:
                 payer["tpm"] = tpm
             if rpm:
@@ -107,17 +108,10 @@ def _of_kind(kind: _Scope, auth: Any, model: str) -> Iterator[Payer]:
             yield payer
 
 
-def _shown(kind: _Scope, values: list[str]) -> str:
-    """Returns a name that does not reveal a key."""
-    if kind.id_fields != ("api_key",):
-        return " x ".join(values)
-    return shown_key(values[0])
-
-
-def shown_key(key: str) -> str:
-    """Returns the first digits of a key's hash."""
-    is_hash = len(key) == 64 and all(digit in "0123456789abcdef" for digit in key)
-    return (key if is_hash else hashlib.sha256(key.encode()).hexdigest())[:8]
+def named_payer(each: str, values: list[str], auth: Any) -> Payer:
+    """Returns a caller with its names, and without limits."""
+    names = _caller_names.names(each, values, auth)
+    return Payer(each=each, values=values, shown=_caller_names.shown(names), names=names)
 
 
 def declared_output(auth: Any, model: str) -> int | None:

@@ -6,19 +6,17 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use axum::http::{StatusCode, header};
-use axum::response::IntoResponse;
-use axum::routing::any;
 use quotum::Limiter;
 use quotum::cluster::Cluster;
 use quotum::pod::admin::{self, AdminPod};
+use quotum::pod::budgets::endpoint;
 use quotum::pod::preset::Choices;
 use quotum::telemetry::{PodStatus, Telemetry, Workers};
-use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::time::sleep;
 
 use super::book::Book;
+use super::directory::Directory;
 use super::message::RETRY_DELAY;
 use super::shared::{ERROR_RETRY_DELAY, Shared};
 
@@ -36,6 +34,11 @@ pub(super) struct Owner {
 impl Owner {
     pub(super) fn new(shared: &Arc<Shared>, book: &Arc<Book>) -> Self {
         Self { shared: shared.clone(), book: book.clone() }
+    }
+
+    fn directory(&self) -> Directory {
+        let Self { shared, book } = self;
+        Directory { book: book.clone(), telemetry: shared.telemetry.clone(), is_litellm: shared.direct.is_none() }
     }
 
     pub(super) fn metrics(&self) -> String {
@@ -78,21 +81,13 @@ impl AdminPod for Owner {
         let workers = self.shared.workers.load(Ordering::Relaxed) + 1;
         let owner = std::process::id();
         status.pod = Some(Workers { owner, workers, open: self.book.open(), late: self.book.late_count() });
-        status.hints = self.book.hints();
+        status.hints = self.shared.hints();
+        status.caller_kinds = self.directory().kinds();
 
         for limit in &mut status.limits {
             limit.models = self.book.model_names(limit.deployments.as_deref().unwrap_or_default());
         }
     }
-}
-
-/// Responds to `quotum budget` with the reason why this pod has no budgets.
-async fn no_budgets() -> impl IntoResponse {
-    let message = "this pod is a LiteLLM server or a Python program, and only `quotum serve` can show and correct \
-                   budgets. LiteLLM keeps its budgets itself, so use its API or its UI. `quotum status` shows this pod's \
-                   limits and its busiest callers";
-    let body = json!({ "error": { "message": message } }).to_string();
-    (StatusCode::NOT_FOUND, [(header::CONTENT_TYPE, "application/json")], body)
 }
 
 /// Binds the port, retrying until it is free.
@@ -120,7 +115,7 @@ pub(super) async fn serve(address: SocketAddr, bound: Option<TcpListener>, owner
     };
 
     let owner = Arc::new(owner);
-    let router = admin::router(owner.clone()).route("/budgets", any(no_budgets));
+    let router = endpoint::router(owner.clone(), Arc::new(owner.directory())).merge(admin::router(owner.clone()));
     let router = router.into_make_service_with_connect_info::<SocketAddr>();
 
     tokio::select! {

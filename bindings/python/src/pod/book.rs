@@ -17,7 +17,6 @@ use quotum::layer::admission::selector::{Granted, Rejection, Selector};
 use quotum::layer::parts::{CallerEstimates, Charge, Observation, Owner, Settle};
 use quotum::layer::{Observer, Reserve, Tokenizer};
 use quotum::ledger::{UsageSnapshot, WindowLength};
-use quotum::telemetry::Trouble;
 use quotum::{Builder, Claim, Handle, Limiter, Slot, Unit};
 use serde_json::Value;
 
@@ -28,6 +27,7 @@ use super::message::{
     Cost, Declared, End, Estimate, Limits, OWNER_WORKER, Outcome, Refusal, Reply, Request, StoppedStream, Target,
 };
 use super::metered::{Admitted, Deployments};
+use super::recent::RecentCallers;
 use super::slots::SlotTable;
 use crate::poison::IgnorePoison;
 use crate::process::lock;
@@ -57,6 +57,7 @@ pub(crate) struct Book {
     /// The same object as `observer`.
     pub(super) metrics: Arc<dyn Metrics>,
     pub(super) estimates: Arc<CallerEstimates>,
+    pub(super) recent: RecentCallers,
     /// Per-caller reservations are rejected until this time (Unix ms). It is set when the worker that ran the limiter
     /// died, because that worker may have spent the callers' quota.
     no_callers_before: AtomicU64,
@@ -151,6 +152,7 @@ impl Book {
             observer: observer.clone(),
             metrics: observer,
             estimates: Arc::default(),
+            recent: RecentCallers::default(),
             no_callers_before: AtomicU64::new(0),
         })
     }
@@ -265,13 +267,6 @@ impl Book {
         Vec::from_iter(BTreeSet::from_iter(names))
     }
 
-    /// Returns the declared deployments' hints, without repetitions.
-    pub(super) fn hints(&self) -> Vec<Trouble> {
-        let served = self.configured.read().ignore_poison();
-        let hints = served.deployments.values().filter_map(|(declared, _)| declared.hint.clone());
-        hints.map(|hint| (hint.why.clone(), hint)).collect::<BTreeMap<_, _>>().into_values().collect()
-    }
-
     /// Returns the deployments that may serve a request, grouped by priority level.
     pub(super) fn candidates<'a>(&self, request: &'a Request) -> Vec<Vec<Candidate<'a>>> {
         let served = self.configured.read().ignore_poison();
@@ -297,7 +292,8 @@ impl Book {
         let served = self.configured.read().ignore_poison();
 
         for handle in served.limiter.deployments().filter_map(|id| served.limiter.handle(id).ok()) {
-            while charge_spendable(&handle) {}
+            // An observed limit guarantees nothing, and would only count rejections that no client caused.
+            while handle.policy().mode != quotum::Mode::Observe && charge_spendable(&handle) {}
         }
 
         let running = WindowLength::MINUTE.window_at(served.limiter.now());
@@ -319,12 +315,18 @@ impl Book {
         if let Some(callers) = callers {
             selector = selector.with_callers(callers);
         }
+        let is_waived = self.is_waived(request);
+        selector = selector.waived(is_waived);
         selector = selector.after_burst(request.waited_for_caller).after(request.waited, !request.waited.is_zero());
 
         let granted = match selector.next().await {
             None if request.waits => selector.wait().await,
             granted => granted,
         };
+
+        if is_waived || granted.as_ref().is_some_and(|granted| granted.permit.exceeded().is_some()) {
+            self.waive(request);
+        }
 
         match granted {
             Some(granted) => self.granted(granted, request, worker),
@@ -378,7 +380,9 @@ impl Book {
         for level in &levels {
             for candidate in level {
                 // This only tests for capacity: the permit is dropped immediately, which refunds it.
-                if selector.again(candidate).await.is_some() {
+                // An observed limit always has room, and would count the test as a rejection.
+                let is_observed = candidate.deployment.handle.policy().mode == quotum::Mode::Observe;
+                if is_observed || selector.again(candidate).await.is_some() {
                     room.push(candidate.id.to_owned());
                 }
             }

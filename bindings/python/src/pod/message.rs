@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use quotum::layer::parts::{Prompts, Receipt};
 use quotum::layer::{Reserve, Tokenizer};
-use quotum::telemetry::Trouble;
 use quotum::{Claim, Unit, Usd};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -19,7 +18,7 @@ use crate::quota::{Amount, Quota, Standing, USD};
 
 /// The revision of the messages, which distinguishes builds with the same package version. Raise it when a message or
 /// one of the library's types in it changes.
-pub(super) const FORMAT: u32 = 3;
+pub(super) const FORMAT: u32 = 4;
 
 /// The unit of a limit on requests in flight, as rejections report it.
 const PARALLEL_REQUESTS: &str = "parallel_requests";
@@ -53,8 +52,6 @@ pub(crate) struct Declared {
     /// The host that gets its requests, or empty if that is not known.
     #[serde(default)]
     pub(crate) host: String,
-    /// Advice about its settings, for the status.
-    pub(crate) hint: Option<Trouble>,
     /// Whether any deployment that shares this limit also enforces its per-minute quotas as token buckets, as is done
     /// for Azure. If so, all of them must. `declared::parse` sets it.
     #[serde(default)]
@@ -128,12 +125,15 @@ pub(crate) struct Request {
     pub(crate) undeclared: BTreeMap<String, (String, Value)>,
     /// The id of the request's reservation in its caller's limits, which is released while the request is queued.
     pub(crate) paid: Option<u64>,
+    /// The ids of all its reservations in its caller's limits. A dry run refunds them if it would reject the request.
+    #[serde(default)]
+    pub(crate) payments: Vec<u64>,
     /// Whether a lack of capacity is answered with an empty [`Reply::Room`], which does not count as a rejection.
     pub(crate) is_probe: bool,
 }
 
 /// A caller to be charged, and its limits (per minute by default).
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Payer {
     /// The kind of caller that the limits apply to, such as `key` or `team and model`.
     pub(crate) each: String,
@@ -141,6 +141,9 @@ pub(crate) struct Payer {
     pub(crate) values: Vec<String>,
     /// The name under which operators see this caller.
     pub(crate) shown: String,
+    /// The parts of that name, by which operators look the caller up.
+    #[serde(default)]
+    pub(crate) names: Vec<Name>,
     pub(crate) tpm: Option<u64>,
     pub(crate) rpm: Option<u64>,
     /// The length of the window in seconds, if it is not a minute.
@@ -150,6 +153,18 @@ pub(crate) struct Payer {
     pub(crate) counts: Counts,
     /// The usual output that the request's key or team declares.
     pub(crate) output: Option<u64>,
+}
+
+/// One part of a caller's name, such as its team or its model.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Name {
+    /// The word before `=` in `quotum budget team=search`.
+    pub(crate) label: String,
+    /// LiteLLM's id. For a key, it is the SHA-256 hash.
+    pub(crate) id: String,
+    pub(crate) alias: Option<String>,
+    /// The alias and the id as operators see them.
+    pub(crate) shown: String,
 }
 
 /// Which of a request's tokens count against a caller's limit.

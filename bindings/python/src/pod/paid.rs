@@ -12,7 +12,7 @@ use quotum::layer::parts::{self, CallerEstimates, Charge, Demand, Meter};
 use quotum::layer::refusal::caller_message;
 use quotum::layer::{Reserve, Tokenizer};
 use quotum::pod::terms::Terms;
-use quotum::{Limiter, Mode, Unit};
+use quotum::{CallerDenied, Limiter, Mode, Unit};
 use serde_json::json;
 
 use super::book::{Book, WORKER_EXITED, unlimited};
@@ -24,6 +24,7 @@ impl Book {
     /// Reserves against the per-caller limits of all `payers`, or none. The estimate is based on the deployments in
     /// `request.levels`, any of which may serve the request.
     pub(crate) async fn reserve_for_callers(&self, request: Request, payers: Vec<Payer>, worker: u64) -> Reply {
+        self.recent.record(&payers);
         let limiter = self.limiter();
         if let Some(refusal) = self.callers_blocked() {
             return Reply::Refused(refusal);
@@ -156,6 +157,19 @@ impl Book {
         }
     }
 
+    /// Returns whether an observed limit of a request's caller would have rejected it.
+    pub(super) fn is_waived(&self, request: &Request) -> bool {
+        let is_waived = |id: &u64| self.with_payment(*id, |charge| charge.is_waived());
+        self.limiter().is_dry_run() && request.payments.iter().filter_map(is_waived).any(|(_, is_waived)| is_waived)
+    }
+
+    /// Refunds what a request that would have been rejected holds in its caller's observed limits.
+    pub(super) fn waive(&self, request: &Request) {
+        for id in &request.payments {
+            self.with_payment(*id, Charge::waive);
+        }
+    }
+
     /// Counts a rejection by a caller's limit, and returns the reply. A probe gets an empty list and is not counted.
     fn refuse_callers(&self, payers: &Payers, rejection: Rejection<'_>, request: &Request) -> Reply {
         let Rejection::Caller(mut rejection) = rejection else { return refusal(request, None) };
@@ -173,9 +187,26 @@ impl Book {
         let (rejected, claim) = rejection.finish(&*self.observer);
         payers.count_rejection(&*self.observer);
 
-        let message = caller_message(&rejected, request.shown_model(), claim);
+        let mut message = caller_message(&rejected, request.shown_model(), claim);
+        if let Some(name) = rejected_caller(payers, &rejected.denied) {
+            message = format!("{message} Caller: {name}.");
+        }
         Reply::Refused(Refusal { message, ..Refusal::of_caller(&rejected.denied) })
     }
+}
+
+/// Returns the name of the caller whose limit has rejected a request. A request with several tags can have several
+/// callers with the same limit, which the rejection does not tell apart.
+fn rejected_caller(payers: &Payers, denied: &CallerDenied) -> Option<String> {
+    let of_kind = payers.enforced.iter().filter(|payer| payer.shown.each == denied.template);
+    let (mut found, others): (Vec<_>, Vec<_>) =
+        of_kind.partition(|payer| payer.caller.quotas().any(|quota| quota == denied.denied.by()));
+    if found.is_empty() {
+        found = others;
+    }
+
+    let names: Vec<&str> = found.iter().map(|payer| &*payer.shown.who).collect();
+    (!names.is_empty()).then(|| names.join(" or "))
 }
 
 /// Reserves for a request that has been queued before, and returns the reply if that fails. Unlike a new request, it

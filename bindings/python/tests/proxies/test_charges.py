@@ -354,5 +354,5 @@ def test_the_wheel_has_the_commands_of_the_binary(rig, arguments):
 
 
 def test_the_budget_command_says_why_the_pod_has_no_budgets(rig):
-    done = run(os.environ["QUOTUM"], "budget", "--admin", rig.admin)
+    done = run(os.environ["QUOTUM"], "budget", "--deployment", "any", "--admin", rig.admin)
     assert done.code == 1 and "LiteLLM keeps its budgets itself" in done.error

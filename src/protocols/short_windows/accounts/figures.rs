@@ -88,6 +88,28 @@ impl Accounts {
         }
     }
 
+    /// Like [`Self::refresh`], for a replica that does not know the caller's limit. It names the lowest one, which
+    /// raises nobody's. The primary's reply names the highest that a request has had in this window.
+    #[cfg(feature = "commands")]
+    pub(crate) fn query_limit(&mut self, caller: CallerId, fleet: &Snapshot, now: Timestamp) {
+        let now = self.advance(now);
+        let name = self.current_key(caller, now);
+        let primary = fleet.primary(caller, name.start);
+        if !self.open(name, 1, fleet) || primary == fleet.me() {
+            return;
+        }
+
+        let Some(account) = self.accounts.get_mut(name).filter(|account| account.limit == 1) else { return };
+        account.reports().queried_at = Some(now);
+        let index = account.index_of(primary);
+        self.send_usage(name, index, Kind::Query, fleet);
+    }
+
+    /// Returns the highest limit that a request or a peer has named for a caller in the current window.
+    pub(crate) fn limit(&self, caller: CallerId, now: Timestamp) -> Option<u64> {
+        self.accounts.get(self.current_key(caller, now)).map(|account| account.limit)
+    }
+
     /// Returns whether a usage query to the caller's primary is pending, and recent enough that its reply is worth
     /// waiting for.
     pub(crate) fn awaits_reply(&self, caller: CallerId, now: Timestamp) -> bool {

@@ -10,10 +10,11 @@ use axum::http::HeaderMap;
 use super::listing::Listing;
 use super::{Applied, Authenticated, CallerTable, Callers, Key};
 use crate::config::model::callers::{
-    KEY, KeyHash, LabelValues, MODEL, ModelLabels, describe, jwt_can_have, shown_value,
+    KEY, KeyEntry, KeyHash, LabelValues, MODEL, ModelLabels, describe, display_name, jwt_can_have, shown_value,
 };
-use crate::server::budgets::account::{Account, fullness};
-use crate::server::budgets::request::{MAX_CHOICES, Problem, choices, choices_and_more};
+use crate::layer::parts::CallerLabels;
+use crate::pod::budgets::account::{Account, fullness};
+use crate::pod::budgets::request::{MAX_CHOICES, Problem, choices, choices_and_more};
 use crate::telemetry::AccountUsage;
 
 /// The shortest prefix of a hash that selects a key, in hex digits.
@@ -28,8 +29,8 @@ impl Callers {
         known.check_rule(&labels)?;
 
         // The file does not list the callers that use JWTs, so their hashes are known only from recent requests.
-        let recent = if known.issuers.is_empty() { Vec::new() } else { self.recent.of(&labels.join(" x ")).list() };
-        let at = labels.iter().position(|label| label == KEY);
+        let recent = self.recent.of(&labels.join(" x ")).list();
+        let at = labels.iter().position(|label| label == KEY).filter(|_| !known.issuers.is_empty());
         let hashes: Vec<KeyHash> = recent.iter().filter_map(|values| values[at?][..].try_into().ok()).collect();
         let value = |(label, value): (String, String)| {
             if label == KEY { known.hash(&value, &hashes) } else { Ok(value.into()) }
@@ -58,16 +59,14 @@ impl Callers {
             )));
         };
 
-        let account = Account::new(known.shown(&labels, &values), limits.counters(&values));
-
         // A caller whose keys were revoked may still have usage. Any other name that no key can have is a typo.
-        let can_have = |(hash, key): (&KeyHash, &Key)| {
+        let has_values = |(hash, key): (&KeyHash, &Key), by_headers: bool| {
             let has = |(label, value): (&String, &Vec<u8>)| {
                 let is_group =
                     known.groups.define(label) && known.groups.names().any(|group| group.as_bytes() == value);
                 is_group
                     || label == MODEL
-                    || key.known.headers.contains_key(label)
+                    || (by_headers && key.known.headers.contains_key(label))
                     || key.value(hash, label) == Some(value)
             };
             labels.iter().zip(&values).all(has)
@@ -76,8 +75,17 @@ impl Callers {
             .templates
             .iter()
             .any(|template| template.labels == labels && template.listed().any(|listed| *listed == values));
-        let is_of_jwt = recent.contains(&values) || jwt_can_have(&known.issuers, &known.groups, &labels, &values);
-        if is_listed || is_of_jwt || account.fullness() > (0, 0) || known.keys.iter().any(can_have) {
+        let is_named = is_listed || known.keys.iter().any(|key| has_values(key, false));
+        let is_recent = recent.contains(&values);
+        let is_known = is_named || is_recent;
+
+        let shown = AccountUsage { is_known, ..known.shown(&labels, &values) };
+        let account = Account::new(shown, limits.counters(&values)).counted_as(known.counted_as(&labels, &values));
+
+        let is_possible = (is_recent && !known.issuers.is_empty())
+            || jwt_can_have(&known.issuers, &known.groups, &labels, &values)
+            || known.keys.iter().any(|key| has_values(key, true));
+        if is_named || is_possible || account.fullness() > (0, 0) {
             Ok(account)
         } else {
             Err(unknown(if known.issuers.is_empty() { "No key has" } else { "No key or JWT has" }))
@@ -131,8 +139,10 @@ impl Callers {
 
         all.sort_by_key(|(fullness, ..)| *fullness);
         let first = all.iter().take(max);
-        let first =
-            first.map(|(_, labels, values, limits)| Account::new(known.shown(labels, values), limits.counters(values)));
+        let first = first.map(|(_, labels, values, limits)| {
+            Account::new(known.shown(labels, values), limits.counters(values))
+                .counted_as(known.counted_as(labels, values))
+        });
         Ok((first.collect(), omitted + all.len().saturating_sub(max)))
     }
 }
@@ -210,6 +220,14 @@ impl CallerTable {
             _ => self.templates.iter().find(|template| template.labels == labels)?.get(&borrowed)?,
         };
         Some(self.applied(limits, labels, &borrowed))
+    }
+
+    /// Returns the name under which the status counts a caller's requests.
+    fn counted_as(&self, labels: &[String], values: &LabelValues) -> CallerLabels {
+        let borrowed = Vec::from_iter(values.iter().map(Vec::as_slice));
+        let unnamed = KeyEntry::default();
+        let key = self.key(labels, values).map_or(&unnamed, |key| &key.known);
+        CallerLabels { each: labels.join(" x ").into(), who: display_name(labels, &borrowed, key).into() }
     }
 
     fn shown(&self, labels: &[String], values: &LabelValues) -> AccountUsage {

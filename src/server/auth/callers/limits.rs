@@ -9,7 +9,7 @@ use crate::Budgets;
 use crate::config::model::callers::{KeyEntry, LabelValues, display_name};
 use crate::layer::admission::callers::Payers;
 use crate::layer::parts::{BudgetPayer, CallerEstimates, CallerLabels, Owner, Payer};
-use crate::server::budgets::account::Counter;
+use crate::pod::budgets::account::Counter;
 
 /// A per-caller limit: quotas that apply separately to each matching caller.
 pub(super) struct Limits {

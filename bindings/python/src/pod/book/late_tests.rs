@@ -79,6 +79,7 @@ fn key() -> Payer {
         each: "key".into(),
         values: vec!["one".into()],
         shown: "one".into(),
+        names: Vec::new(),
         tpm: Some(LIMIT),
         rpm: None,
         seconds: None,

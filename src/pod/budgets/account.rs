@@ -5,33 +5,47 @@
 use std::time::Duration;
 
 use super::request::{Adjustment, Change, Problem};
+use crate::layer::parts::CallerLabels;
 use crate::pod::duration;
 use crate::quota::WindowLength;
-use crate::telemetry::{self, AccountUsage, Adjusted, LimitUsage, window_name};
+use crate::telemetry::{self, AccountUsage, Adjusted, LimitUsage, Telemetry, window_name};
 use crate::{Caller, Claim, Quota, Standing, Usd};
 
 /// How long to wait for the fleet-wide usage of windows that pods do not replicate.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// How long to wait for a caller's limit. It is longer, because a late reply makes the caller look unknown.
+const LIMIT_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// After an adjustment, usage is read up to this many times, [`CONFIRM_INTERVAL`] apart, until it shows the change.
 const CONFIRM_ATTEMPTS: u32 = 40;
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(25);
 
 /// A caller's handle, and whether it counts millionths of a dollar.
-pub(in crate::server) struct Counter {
-    pub(in crate::server) caller: Caller,
-    pub(in crate::server) is_usd: bool,
-    pub(in crate::server) is_observed: bool,
+#[derive(Debug)]
+pub struct Counter {
+    /// The handle with the limits.
+    pub caller: Caller,
+    /// Whether its amounts are millionths of a dollar.
+    pub is_usd: bool,
+    /// Whether its limits reject nothing.
+    pub is_observed: bool,
 }
 
 /// One caller, descriptor or deployment's budget.
-pub(in crate::server) struct Account {
+#[derive(Debug)]
+pub struct Account {
     /// Its names, without `limits`.
     shown: AccountUsage,
     limits: Vec<Limit>,
+    /// The name under which the pod counts the caller's rejections.
+    counted_as: Option<CallerLabels>,
+    /// Whether the limits come with requests, so that this pod's amounts may be outdated or missing.
+    learns_limits: bool,
 }
 
 /// One limit of an account.
+#[derive(Debug)]
 struct Limit {
     /// A handle that is restricted to `quota`.
     caller: Caller,
@@ -48,7 +62,7 @@ fn used(standing: &Standing) -> u64 {
 
 /// Returns a sort key: the highest fraction used of any window longer than a minute, then of any window. A debt counts
 /// as a long window that is more than full.
-pub(in crate::server) fn fullness<'a>(callers: impl IntoIterator<Item = &'a Caller>) -> (u64, u64) {
+pub(crate) fn fullness<'a>(callers: impl IntoIterator<Item = &'a Caller>) -> (u64, u64) {
     // The bits of non-negative floats sort like their values.
     let fraction = |amount: u64, standing: &Standing| (amount as f64 / standing.limit.max(1) as f64).to_bits();
 
@@ -72,7 +86,8 @@ pub(in crate::server) fn fullness<'a>(callers: impl IntoIterator<Item = &'a Call
 }
 
 impl Account {
-    pub(in crate::server) fn new(shown: AccountUsage, counters: impl IntoIterator<Item = Counter>) -> Self {
+    /// Returns the account that has the names of `shown`, and the limits of all counters.
+    pub fn new(shown: AccountUsage, counters: impl IntoIterator<Item = Counter>) -> Self {
         let mut limits: Vec<Limit> = Vec::new();
         for Counter { caller, is_usd, is_observed } in counters {
             for (quota, caller) in caller.quotas().filter_map(|quota| Some((quota, caller.only(quota)?))) {
@@ -89,37 +104,99 @@ impl Account {
             }
         }
 
-        Self { shown, limits }
+        Self { shown, limits, counted_as: None, learns_limits: false }
     }
 
-    pub(in crate::server) fn name(&self) -> &str {
+    /// Sets the name under which the pod counts the caller's rejections.
+    #[must_use]
+    pub fn counted_as(self, caller: CallerLabels) -> Self {
+        Self { counted_as: Some(caller), ..self }
+    }
+
+    /// Makes the account take the amounts of its short windows from the requests that any pod has had in them. If the
+    /// caller is not known, its counters must have amounts of 1.
+    #[must_use]
+    pub fn with_limits_of_requests(self) -> Self {
+        Self { learns_limits: true, ..self }
+    }
+
+    /// Fetches the amounts of [`Self::with_limits_of_requests`]. It must precede [`Self::refresh`], which would
+    /// otherwise raise a caller's current limit to an outdated one.
+    pub(super) async fn learn_limits(accounts: &mut [Self]) {
+        let learning = accounts.iter_mut().filter(|account| account.learns_limits);
+        let limits: Vec<&mut Limit> = learning.flat_map(|account| &mut account.limits).collect();
+        let callers: Vec<&Caller> = limits.iter().map(|limit| &limit.caller).collect();
+        Caller::query_limits(&callers, LIMIT_TIMEOUT).await;
+
+        for limit in limits {
+            let Some(quota) = limit.caller.quota_of_requests() else { continue };
+            let Some(caller) = limit.caller.only_with_amount(quota) else { continue };
+            limit.caller = caller;
+            limit.quota = quota;
+        }
+    }
+
+    /// Drops the limits of an unknown caller for which no pod has reported an amount.
+    pub(super) fn drop_unlearned_limits(&mut self) -> Result<(), Problem> {
+        if !self.learns_limits || self.shown.is_known {
+            return Ok(());
+        }
+
+        let is_learned = |limit: &Limit| limit.quota.amount() > 1 || limit.used() > 0;
+        if self.limits.iter().any(|limit| !is_learned(limit) && limit.debt() > 0) {
+            return Err(Problem::unavailable("the caller has a debt, but no pod has reported its limit yet"));
+        }
+
+        self.limits.retain(is_learned);
+        self.shown.is_known = !self.limits.is_empty();
+        Ok(())
+    }
+
+    pub(super) fn has_limits(&self) -> bool {
+        !self.limits.is_empty()
+    }
+
+    /// Returns the name that operators see.
+    pub fn name(&self) -> &str {
         &self.shown.name
     }
 
     /// Returns the ids of the deployments that share this budget.
-    pub(super) fn deployments(&self) -> &[String] {
+    pub fn deployments(&self) -> &[String] {
         &self.shown.deployments
     }
 
-    pub(in crate::server) fn fullness(&self) -> (u64, u64) {
+    /// Returns a sort key that is highest for the account that is closest to a limit.
+    pub fn fullness(&self) -> (u64, u64) {
         fullness(self.limits.iter().map(|limit| &limit.caller))
     }
 
     /// Fetches the fleet-wide usage of these accounts, where this pod's copy is stale.
-    pub(in crate::server) async fn refresh(accounts: &[Self]) {
+    pub(crate) async fn refresh(accounts: &[Self]) {
         let limits = accounts.iter().flat_map(|account| &account.limits);
         let callers: Vec<&Caller> = limits.map(|limit| &limit.caller).collect();
         Caller::refresh_all(&callers, REFRESH_TIMEOUT).await;
     }
 
-    pub(in crate::server) fn usage(&self) -> AccountUsage {
-        AccountUsage { limits: self.limits.iter().filter_map(Limit::usage).collect(), ..self.shown.clone() }
+    pub(crate) fn usage(&self) -> AccountUsage {
+        let is_known = self.shown.is_known || self.fullness() > (0, 0);
+        AccountUsage { is_known, limits: self.limits.iter().filter_map(Limit::usage).collect(), ..self.shown.clone() }
+    }
+
+    /// Like [`Self::usage`], with the requests that the caller's limits have rejected on this pod, or would have.
+    pub(super) fn usage_with_rejections(&self, telemetry: &Telemetry) -> AccountUsage {
+        let mut usage = self.usage();
+        if let Some(CallerLabels { each, who }) = &self.counted_as {
+            usage.rejected = telemetry.callers().recent(each, who).refused;
+            usage.would_reject = telemetry.dry_run().of_caller(each, who);
+        }
+        usage
     }
 
     /// Changes the usage of the limit that `adjustment` selects.
     pub(super) async fn adjust(&self, adjustment: &Adjustment) -> Result<Adjusted, Problem> {
         let limit = self.select(adjustment)?;
-        let is_reset = matches!(adjustment.change, Change::Set(amount) if amount == 0.0);
+        let is_reset = adjustment.change.is_reset();
 
         // The debt goes first, or it would take the refund.
         let debt = if is_reset { limit.debt() } else { 0 };
@@ -153,13 +230,19 @@ impl Account {
     }
 
     /// Returns the only limit with the given unit and window. A window is matched by name, or else by its length.
-    fn select(&self, Adjustment { unit, window, .. }: &Adjustment) -> Result<&Limit, Problem> {
+    /// Among several, a reset selects the only one that has a debt.
+    fn select(&self, Adjustment { unit, window, change }: &Adjustment) -> Result<&Limit, Problem> {
         let of_unit = || self.limits.iter().filter(|limit| unit.as_ref().is_none_or(|unit| limit.unit() == unit));
         let has_window = |limit: &&Limit| window.as_ref().is_none_or(|window| limit.window == *window);
         let mut found: Vec<&Limit> = of_unit().filter(has_window).collect();
         if found.is_empty() {
             let length = window.as_deref().and_then(|window| duration(window).ok());
             found.extend(of_unit().filter(|limit| Some(limit.quota.window().duration()) == length));
+        }
+
+        let in_debt: Vec<&Limit> = found.iter().copied().filter(|limit| limit.debt() > 0).collect();
+        if change.is_reset() && in_debt.len() == 1 {
+            found = in_debt;
         }
 
         let choices = |limits: &mut dyn Iterator<Item = &Limit>| {

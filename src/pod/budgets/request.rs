@@ -8,34 +8,41 @@ use axum::http::StatusCode;
 use serde_json::{Map, Value};
 
 /// Maximum number of choices that a message lists.
-pub(in crate::server) const MAX_CHOICES: usize = 20;
+pub(crate) const MAX_CHOICES: usize = 20;
 
 const EXAMPLE: &str = r#"Send JSON such as {"each": "user", "value": "alice", "unit": "usd", "subtract": 2.5}."#;
 
 /// Why a request is rejected.
 #[derive(Debug)]
-pub(in crate::server) struct Problem {
+pub struct Problem {
     pub(super) status: StatusCode,
     pub(super) message: String,
 }
 
 impl Problem {
-    pub(in crate::server) fn invalid(message: impl Into<String>) -> Self {
+    /// Returns the problem of a malformed or ambiguous request.
+    pub fn invalid(message: impl Into<String>) -> Self {
         Self { status: StatusCode::BAD_REQUEST, message: message.into() }
     }
 
-    pub(in crate::server) fn unknown(message: impl Into<String>) -> Self {
+    /// Returns the problem of a request whose target does not exist.
+    pub fn unknown(message: impl Into<String>) -> Self {
         Self { status: StatusCode::NOT_FOUND, message: message.into() }
+    }
+
+    pub(super) fn unavailable(why: &str) -> Self {
+        let message = format!("This pod cannot handle the request, because {why}. Use another pod.");
+        Self { status: StatusCode::SERVICE_UNAVAILABLE, message }
     }
 }
 
 /// Returns a sentence that lists the first few distinct choices.
-pub(in crate::server) fn choices(all: impl IntoIterator<Item = impl Into<String>>) -> String {
+pub fn choices(all: impl IntoIterator<Item = impl Into<String>>) -> String {
     choices_and_more(all, 0)
 }
 
 /// Like [`choices`], if there are also `unnamed` others.
-pub(in crate::server) fn choices_and_more(all: impl IntoIterator<Item = impl Into<String>>, unnamed: usize) -> String {
+pub(crate) fn choices_and_more(all: impl IntoIterator<Item = impl Into<String>>, unnamed: usize) -> String {
     let all: BTreeSet<String> = all.into_iter().map(Into::into).collect();
     if all.is_empty() {
         return "None is configured.".into();
@@ -50,7 +57,7 @@ pub(in crate::server) fn choices_and_more(all: impl IntoIterator<Item = impl Int
 
 /// The accounts that a request names.
 #[derive(Debug, PartialEq)]
-pub(super) enum Target {
+pub enum Target {
     /// All deployments' budgets, and the callers that the configuration names.
     All,
     /// The named callers of the rules with these labels.
@@ -62,7 +69,12 @@ pub(super) enum Target {
     /// A deployment's budget, by `budget_id` or deployment id.
     Deployment(String),
     /// A descriptor of Envoy's service, with the keys and values of its entries.
-    Descriptor { domain: String, entries: Vec<(String, String)> },
+    Descriptor {
+        /// The descriptor's domain.
+        domain: String,
+        /// Its entries, in order.
+        entries: Vec<(String, String)>,
+    },
 }
 
 /// A change to the usage of one limit.
@@ -79,6 +91,13 @@ pub(super) enum Change {
     Add(f64),
     Subtract(f64),
     Set(f64),
+}
+
+impl Change {
+    /// Returns whether it sets the usage to zero, which also clears a debt.
+    pub(super) fn is_reset(self) -> bool {
+        self == Self::Set(0.0)
+    }
 }
 
 /// The parameters that name a target.

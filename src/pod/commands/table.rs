@@ -2,14 +2,14 @@
 
 use std::ops::Range;
 
-use quotum::pod::terminal;
+use crate::pod::terminal;
 use unicode_width::UnicodeWidthStr;
 
 /// Maximum width to which a column is padded, so that one long name does not widen every row.
 const MAX_WIDTH: usize = 60;
 
 /// Formats rows as aligned columns, with control characters escaped. The columns in `figures` are aligned to the right.
-pub(crate) fn format_table(rows: &[impl AsRef<[String]>], figures: Range<usize>) -> String {
+pub fn format_table(rows: &[impl AsRef<[String]>], figures: Range<usize>) -> String {
     let escaped = |row: &[String]| row.iter().map(|text| terminal::line(text)).collect();
     let rows: Vec<Vec<String>> = rows.iter().map(|row| escaped(row.as_ref())).collect();
 
