@@ -35,7 +35,11 @@ pub(super) struct ClosedLog {
 impl Ledger {
     /// Returns the limits with a window of over a minute of which no replica has a share, each with a fix.
     pub fn closed(&self, now: Timestamp) -> Vec<Blocked> {
-        self.deployments.closed(&self.fleet, self.fleet.time.now.max(now)).iter().map(Closed::describe).collect()
+        self.closed_limits(now).iter().map(Closed::describe).collect()
+    }
+
+    pub(crate) fn closed_limits(&self, now: Timestamp) -> Vec<Closed> {
+        self.deployments.closed(&self.fleet, self.fleet.time.now.max(now))
     }
 
     /// Returns the lasting losses and pending amounts of windows of over a minute.

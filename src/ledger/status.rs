@@ -4,7 +4,6 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use super::Ledger;
@@ -14,6 +13,8 @@ use crate::membership::roster::{Blocked, Directory};
 use crate::message::ReplicaId;
 use crate::protocols::deployments::limits::{Counters, Switch};
 use crate::protocols::deployments::ops::mismatch::Mismatch;
+#[cfg(feature = "pod")]
+use crate::protocols::deployments::ops::samples::UsageSample;
 use crate::quota::{EPSILON, Key, KeyNo, LimitId, LimitNo, Mode, Quota, Shape, Standing, Timestamp, Unit};
 
 /// One replica's view of the cluster.
@@ -149,20 +150,10 @@ impl Ledger {
         Status { limits, ..self.status_without_limits(now) }
     }
 
-    /// Returns the limit name, quota, current usage and capacity of each quota that has an open window on this replica.
-    /// Idle quotas are not visited.
-    pub fn in_use(&self, now: Timestamp) -> Vec<(Arc<str>, Quota, u64, u64)> {
-        let now = self.fleet.time.now.max(now);
-        let limits = &self.deployments.limits;
-
-        let states = limits.active.iter().map(|key| &limits.keys[*key]);
-        let usage = states.filter(|state| limits[state.limit].configured).map(|state| {
-            let window = state.window_at(now);
-            // After a reload, the running window may still have the previous amount.
-            let quota = state.version_at(window.start()).quota;
-            (limits[state.limit].name.clone(), quota, state.used_in(window), quota.slices().max_spendable())
-        });
-        usage.collect()
+    /// Returns the usage of each window that is running, or that could still change at `since`.
+    #[cfg(feature = "pod")]
+    pub(crate) fn usage_samples(&self, since: Timestamp, now: Timestamp) -> Vec<UsageSample> {
+        self.deployments.usage_samples(since, self.fleet.time.now.max(now))
     }
 
     /// Returns the status without the limits, of which there may be thousands. Health probes use this.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::listing::some_of;
 use super::roster::{Blocked, BlockedKind, FirstWindow};
 use crate::quota::{Mode, Quota, Timestamp};
 
@@ -35,8 +36,27 @@ pub(crate) struct Closed {
 
 impl Closed {
     pub(crate) fn describe(&self) -> Blocked {
+        self.describe_with(&[])
+    }
+
+    /// Describes this limit and others that are closed too as one problem.
+    pub(crate) fn describe_with(&self, others: &[Self]) -> Blocked {
         let Self { limit, quota, .. } = self;
-        let left = hours_and_minutes(self.left);
+        let all = || std::iter::once(self).chain(others);
+        let left = hours_and_minutes(all().map(|closed| closed.left).fold(self.left, Duration::max));
+        let what = if others.is_empty() {
+            format!(
+                "{limit} rejects every request for another {left}. No pod has a share of {quota}, because the fleet \
+                 started in the middle of that window"
+            )
+        } else {
+            format!(
+                "{} reject every request for up to {left}. No pod has a share of their long windows, because the \
+                 fleet started in the middle of them",
+                some_of(all().map(|closed| &*closed.limit))
+            )
+        };
+
         let (cause, start) = match self.first_window {
             FirstWindow::Wait => (
                 " with first_window: wait",
@@ -44,15 +64,16 @@ impl Closed {
             ),
             FirstWindow::Admit => ("", "one pod before the others, or all pods of a static list together"),
         };
-        let later = if quota.slices().release_steps > 1 { ". After that, it gets only the later releases" } else { "" };
+        let later = match (all().any(|closed| closed.quota.slices().release_steps > 1), others) {
+            (false, _) => "",
+            (true, []) => ". After that, it gets only the later releases",
+            (true, _) => ". After that, a window that is released in steps gets only the later releases",
+        };
 
         Blocked {
             kind: BlockedKind::ClosedWindow,
             who: limit.to_string(),
-            why: format!(
-                "{limit} rejects every request for another {left}. No pod has a share of {quota}, because the fleet \
-                 started in the middle of that window{cause}{later}"
-            ),
+            why: format!("{what}{cause}{later}"),
             resolve: format!(
                 "stop all pods, delete quotum.state from any state directory, and start {start}. The window then \
                  counts from zero. A rolling restart does not open it"

@@ -6,6 +6,7 @@
 mod announce;
 pub(crate) mod clocks;
 pub(crate) mod closed;
+pub(crate) mod listing;
 pub(crate) mod liveness;
 pub(crate) mod note;
 pub(crate) mod roster;
@@ -71,7 +72,7 @@ impl Fleet {
     /// callers' limits.
     pub(crate) fn record_takeover(&mut self, limit: Option<Arc<str>>, unit: Unit, amount: u64, is_reload: bool) {
         // The cause is inferred. Without a skipped pod or a reload, the quota's holder must have stopped or restarted.
-        let lost_pods = self.roster.skipped_names().join(", ");
+        let lost_pods = self.roster.skipped_names();
         let cause = if !lost_pods.is_empty() {
             Cause::LostPod
         } else if is_reload {

@@ -7,11 +7,14 @@ use std::time::Duration;
 use super::roster::{Blocked, BlockedKind};
 use crate::quota::{Timestamp, Unit};
 
-/// How long the status lists a takeover.
-const LISTED_FOR: Duration = Duration::from_secs(3_600);
+/// A takeover after this long without one starts a new series, whose amount is logged from zero.
+const SERIES_GAP: Duration = Duration::from_secs(3_600);
 
 /// The least time between two log lines about the same limit and cause.
 const LOG_EVERY: Duration = Duration::from_secs(60);
+
+const IF_CUT_OFF: &str =
+    "a pod that is only cut off can spend the same quota. If it is still serving, allow UDP between the pods";
 
 /// Why quota had no holder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -42,16 +45,22 @@ pub(crate) struct Subject {
     pub(crate) cause: Cause,
 }
 
+impl Subject {
+    fn limit_name(&self) -> &str {
+        self.limit.as_deref().unwrap_or("callers' rate limits")
+    }
+}
+
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Amounts {
     /// The amount since this process started.
     pub(crate) total: u64,
-    /// The amount since the status began to list the subject.
-    listed: u64,
+    /// The amount of the latest series of takeovers.
+    in_series: u64,
     latest: Timestamp,
     logged: Option<Timestamp>,
     /// The names of the pods that were skipped at the latest takeover.
-    lost_pods: String,
+    lost_pods: Vec<String>,
 }
 
 #[derive(Debug, Default)]
@@ -63,11 +72,19 @@ impl TakenOver {
         self.0.iter()
     }
 
-    /// Describes the takeovers of the last hour.
+    /// Describes all takeovers from these pods, which are still skipped, as one problem.
     #[cfg(feature = "pod")]
-    pub(crate) fn recent(&self, now: Timestamp) -> Vec<Blocked> {
-        let recent = self.0.iter().filter(|(_, amounts)| now.since(amounts.latest) < LISTED_FOR);
-        recent.map(|(subject, amounts)| describe(subject, amounts)).collect()
+    pub(crate) fn of_lost_pods(&self, lost_pods: &[String]) -> Option<Blocked> {
+        use super::listing::some_of;
+
+        let is_affected = |amounts: &Amounts| amounts.lost_pods.iter().any(|pod| lost_pods.contains(pod));
+        let affected = self.0.iter().filter(|(_, amounts)| is_affected(amounts));
+        let limits = Vec::from_iter(affected.map(|(subject, _)| subject.limit_name()));
+        let who = (*limits.first()?).to_owned();
+
+        let pods = some_of(lost_pods.iter().map(String::as_str));
+        let why = format!("this pod has taken over quota of {}, because no pod can reach {pods}", some_of(limits));
+        Some(Blocked { kind: BlockedKind::Takeover, who, why, resolve: IF_CUT_OFF.to_owned() })
     }
 
     /// Records a takeover while these pods are skipped. Returns its description, unless a similar one has just been logged.
@@ -75,16 +92,15 @@ impl TakenOver {
         &mut self,
         subject: Subject,
         amount: u64,
-        lost_pods: String,
+        lost_pods: Vec<String>,
         now: Timestamp,
     ) -> Option<Blocked> {
         let amounts = self.0.entry(subject.clone()).or_default();
-        // The status has stopped listing the earlier takeovers, so the amount that it shows starts again from zero.
-        if now.since(amounts.latest) >= LISTED_FOR {
-            amounts.listed = 0;
+        if now.since(amounts.latest) >= SERIES_GAP {
+            amounts.in_series = 0;
         }
         amounts.total = amounts.total.saturating_add(amount);
-        amounts.listed = amounts.listed.saturating_add(amount);
+        amounts.in_series = amounts.in_series.saturating_add(amount);
         amounts.latest = now;
         amounts.lost_pods = lost_pods;
 
@@ -97,13 +113,10 @@ impl TakenOver {
 }
 
 fn describe(subject: &Subject, amounts: &Amounts) -> Blocked {
-    let limit = subject.limit.as_deref().unwrap_or("callers' rate limits");
+    let limit = subject.limit_name();
     let unit = subject.unit.name().replace('_', " ");
     let (cause, resolve) = match subject.cause {
-        Cause::LostPod => (
-            format!("no pod can reach {}", amounts.lost_pods),
-            "a pod that is only cut off can spend the same quota. If it is still serving, allow UDP between the pods",
-        ),
+        Cause::LostPod => (format!("no pod can reach {}", amounts.lost_pods.join(", ")), IF_CUT_OFF),
         Cause::Restart => (
             "pods have started or stopped, and none of them held that quota".to_owned(),
             "no action is needed. Usage that no pod or state file has recorded can be spent again",
@@ -114,7 +127,7 @@ fn describe(subject: &Subject, amounts: &Amounts) -> Blocked {
     Blocked {
         kind: BlockedKind::Takeover,
         who: limit.to_owned(),
-        why: format!("this pod has taken over {} {unit} of {limit}, because {cause}", amounts.listed),
+        why: format!("this pod has taken over {} {unit} of {limit}, because {cause}", amounts.in_series),
         resolve: resolve.to_owned(),
     }
 }

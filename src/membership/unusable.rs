@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::closed::hours_and_minutes;
+use super::listing::some_of;
 use super::roster::{Blocked, BlockedKind};
 use crate::quota::{Quota, Timestamp};
 
@@ -48,18 +49,25 @@ const SET_FAILOVER: &str = "for later windows, set gossip.lost_pods (QUOTUM_LOST
 
 impl Unusable {
     pub(crate) fn describe(&self, now: Timestamp) -> Blocked {
+        self.describe_with(&[], now)
+    }
+
+    /// Describes this finding and others of the same kind and cause as one problem.
+    pub(crate) fn describe_with(&self, others: &[Self], now: Timestamp) -> Blocked {
         let Self { limit, quota, amount, .. } = self;
-        let left = hours_and_minutes(self.until.since(now));
+        let until = others.iter().map(|other| other.until).fold(self.until, Timestamp::max);
+        let left = hours_and_minutes(until.since(now));
         let unit = quota.unit().name().replace('_', " ");
-        let what = match self.kind {
-            Kind::Missing => {
-                format!(
-                    "{amount} {unit} of {limit} cannot be used for up to {left}, because no reachable pod holds them"
-                )
-            }
-            Kind::Pending => {
+        let limits = some_of(std::iter::once(self).chain(others).map(|found| &*found.limit));
+
+        let unheld = format!("cannot be used for up to {left}, because no reachable pod holds them");
+        let what = match (self.kind, others) {
+            (Kind::Missing, []) => format!("{amount} {unit} of {limit} {unheld}"),
+            (Kind::Missing, _) => format!("Parts of {limits} {unheld}"),
+            (Kind::Pending, []) => {
                 format!("The change of {limit} from {} to {amount} {unit} waits for up to {left}", quota.amount())
             }
+            (Kind::Pending, _) => format!("The changes of {limits} wait for up to {left}"),
         };
 
         let (why, resolve) = self.cause.describe(self.kind);

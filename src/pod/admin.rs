@@ -16,16 +16,18 @@ use serde_json::{Value, json};
 
 use super::operator;
 use super::preset::Choices;
+use super::replaced;
 use super::settings;
 use super::sites::sites;
 use crate::cluster::{Cluster, ClusterStats};
 use crate::layer::parts::refusal;
 use crate::ledger::BlockedKind;
-use crate::membership::unusable::Kind;
+use crate::membership::listing::by_cause;
+use crate::membership::unusable::{Kind, Reason};
 use crate::poison::IgnorePoison;
-use crate::quota::split_name;
+use crate::quota::{Timestamp, split_name};
 use crate::telemetry::{
-    self, AccountUsage, Class, DryRun, FailingUpstream, FailingUpstreams, HeldCaller, LearnedLimit, PodStatus,
+    self, AccountUsage, Class, DryRun, FailingUpstream, FailingUpstreams, HeldCaller, History, LearnedLimit, PodStatus,
     Telemetry, Traffic, UnmeteredOperation,
 };
 use crate::{Handle, Limiter, Status};
@@ -50,19 +52,22 @@ const PAGE: &str = concat!(
     "<script>\n\"use strict\";\n",
     include_str!("page/format.js"),
     include_str!("page/elements.js"),
+    include_str!("page/names.js"),
+    include_str!("page/usage.js"),
     include_str!("page/problems.js"),
     include_str!("page/pods.js"),
     include_str!("page/traffic.js"),
     include_str!("page/chart.js"),
     include_str!("page/limits.js"),
     include_str!("page/callers.js"),
+    include_str!("page/lookup.js"),
     include_str!("page/main.js"),
     "</script>\n</html>\n",
 );
 
-/// The admin page's Content Security Policy: inline styles and scripts, and requests to this pod only.
+/// The admin page's Content Security Policy: inline styles, scripts and icon, and requests to this pod only.
 const PAGE_CSP: &str = "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; connect-src 'self'; \
-                        base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+                        img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 /// The interface through which the admin endpoints access a pod.
 pub trait AdminPod: Send + Sync {
@@ -136,13 +141,22 @@ pub(super) fn routes(pod: Arc<dyn AdminPod>) -> Router {
 pub async fn keep_history(pod: Arc<dyn AdminPod>) {
     let mut turns = tokio::time::interval(HISTORY_INTERVAL);
     turns.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+
+    let mut sampled = Timestamp::ZERO;
     loop {
         turns.tick().await;
-        let (usage, now) = pod.limiter().with_ledger(|ledger, now| (ledger.in_use(now), now));
-        let usage = usage.into_iter();
-        let usage = usage.map(|(limit, quota, used, most)| (limit.to_string(), quota.to_string(), used, most));
-        pod.telemetry().history().record(now.unix_ms(), usage);
+        sampled = sample_usage(&pod.limiter(), pod.telemetry().history(), sampled);
     }
+}
+
+/// Records the usage that can have changed since the previous call, and returns the time of this one.
+fn sample_usage(limiter: &Limiter, history: &History, since: Timestamp) -> Timestamp {
+    let (samples, now) = limiter.with_ledger(|ledger, now| (ledger.usage_samples(since, now), now));
+    for sample in samples {
+        let allowed = sample.quota.slices().max_spendable();
+        history.record(sample.at.unix_ms(), &sample.limit, sample.quota.to_string(), sample.used, allowed);
+    }
+    now
 }
 
 /// Returns why the pod is not ready for traffic, or `None` if it is ready.
@@ -159,17 +173,30 @@ pub fn unready(pod: &dyn AdminPod) -> Option<&'static str> {
     }
 }
 
-/// Adds the amounts of long windows that are configured but cannot be spent. One that no reachable pod holds is also
-/// shown at its quota.
+/// Adds the long windows that are closed or cannot be spent in full, with one problem for each cause. An amount that no
+/// reachable pod holds is also shown at its quota.
 fn add_unusable(shown: &mut PodStatus, limiter: &Limiter) {
-    for found in limiter.with_ledger(|ledger, now| ledger.unusable(now)) {
-        if !shown.closed.iter().any(|closed| *closed.who == *found.limit) {
-            shown.unusable.push((&found.describe(limiter.now())).into());
-        }
-        if found.kind != Kind::Missing {
-            continue;
-        }
+    let now = limiter.now();
+    let closed = limiter.with_ledger(|ledger, now| ledger.closed_limits(now));
+    if let Some((first, others)) = closed.split_first() {
+        shown.closed.push((&first.describe_with(others)).into());
+    }
 
+    // No link to a replaced pod can be restored, so its part is lost like that of a pod that has restarted.
+    let mut unusable = limiter.with_ledger(|ledger, now| ledger.unusable(now));
+    let is_replaced = |name: &str| shown.peers.iter().any(|peer| peer.node == name && peer.replaced_by.is_some());
+    for found in &mut unusable {
+        if matches!(&found.cause, Reason::Unreachable { pod, takes_over: false } if is_replaced(pod)) {
+            found.cause = Reason::Keep;
+        }
+    }
+
+    let open = unusable.iter().filter(|found| !closed.iter().any(|closed| closed.limit == found.limit));
+    for group in by_cause(open.cloned(), |found| (found.kind, found.cause.clone())) {
+        shown.unusable.push((&group[0].describe_with(&group[1..], now)).into());
+    }
+
+    for found in unusable.iter().filter(|found| found.kind == Kind::Missing) {
         let limits = shown.limits.iter_mut().filter(|limit| *limit.limit_id == *found.limit);
         for quota in limits.flat_map(|limit| &mut limit.quotas) {
             if quota.quota == found.quota.to_string() {
@@ -182,21 +209,28 @@ fn add_unusable(shown: &mut PodStatus, limiter: &Limiter) {
 /// Returns the pod's status, as `/status` shows it.
 pub fn status(pod: &dyn AdminPod) -> PodStatus {
     let limiter = pod.limiter();
-    let status = limiter.status();
+    let mut status = limiter.status();
+    let mut reclaimed = limiter.with_ledger(|ledger, _| ledger.reclaimed());
+    let replaced = replaced::explain(&limiter, &mut status, &mut reclaimed);
 
     let mut shown = PodStatus::from(&status);
+    for peer in &mut shown.peers {
+        peer.replaced_by = replaced.iter().find(|old| old.replica == peer.replica).map(|old| old.successor.clone());
+    }
+
     update_dry_run(pod.telemetry(), &limiter);
     shown.dry_run = limiter.is_dry_run();
     shown.would_refuse = pod.telemetry().dry_run().list(&status);
     shown.now_unix_ms = limiter.now().unix_ms();
-    shown.reclaimed = limiter.with_ledger(|ledger, _| ledger.reclaimed());
-    shown.closed = limiter.with_ledger(|ledger, now| ledger.closed(now)).iter().map(Into::into).collect();
+    shown.reclaimed = reclaimed;
 
     limiter.with_ledger(|ledger, now| {
         let fleet = ledger.fleet();
         let heard = fleet.roster.peers().filter(|(id, _)| fleet.is_heard_by_peer(*id, now));
         shown.heard_by_peers = heard.map(|(id, _)| id.to_string()).collect();
-        shown.taken_over = fleet.taken_over.recent(now).iter().map(Into::into).collect();
+        let skipped = fleet.roster.skipped().zip(fleet.roster.skipped_names());
+        let lost_pods = Vec::from_iter(skipped.filter(|(id, _)| shown.reclaimed.contains(id)).map(|(_, name)| name));
+        shown.taken_over = fleet.taken_over.of_lost_pods(&lost_pods).iter().map(Into::into).collect();
         shown.needs_third_pod = fleet.roster.needs_third_pod();
         shown.lost_pods = settings::name_of(&fleet.roster.lost_pods(), &settings::LOST_PODS);
         shown.first_window = settings::name_of(&fleet.roster.first_window(), &settings::FIRST_WINDOW);
@@ -318,7 +352,11 @@ pub fn metrics(pod: &dyn AdminPod) -> String {
     let rejected = stats.map(|stats| stats.frames_rejected).unwrap_or_default();
 
     let mut status = limiter.status();
-    let reclaimed = limiter.with_ledger(|ledger, _| ledger.reclaimed());
+    let mut reclaimed = limiter.with_ledger(|ledger, _| ledger.reclaimed());
+    // The status reports no problem for a replaced pod that holds nothing, so it must not raise an alert either.
+    for old in replaced::explain(&limiter, &mut status, &mut reclaimed).iter().filter(|old| !old.holds_quota) {
+        status.peers.retain(|peer| peer.id.to_string() != old.replica);
+    }
     // A pod whose share is reclaimed must not raise the alert that it blocks the others.
     status.blocked.retain(|block| !reclaimed.contains(&block.who) || block.kind == BlockedKind::NoBudgetShare);
     telemetry.reclaimed.set(reclaimed.len() as i64);
@@ -530,4 +568,40 @@ pub(crate) fn text(status: StatusCode, content_type: &'static str, body: String)
     *response.status_mut() = status;
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU64, Ordering};
+
+    use super::*;
+    use crate::{Claim, Clock, Quota};
+
+    struct ManualClock(Arc<AtomicU64>);
+
+    impl Clock for ManualClock {
+        fn now(&self) -> Timestamp {
+            Timestamp::from_unix_ms(self.0.load(Ordering::Relaxed))
+        }
+    }
+
+    #[test]
+    fn history_has_the_usage_between_a_windows_last_sample_and_its_end() {
+        const START: u64 = 1_000 * 60_000;
+        // By the second sample, the minute has ended but is still open, and the second has closed.
+        for quota in [Quota::tokens(100).per_minute(), Quota::tokens(100).per_second()] {
+            let time = Arc::new(AtomicU64::new(START + 55_500));
+            let limiter = Limiter::builder().deployment("a", [quota]).clock(ManualClock(time.clone())).build().unwrap();
+            let history = History::default();
+            let sampled = sample_usage(&limiter, &history, Timestamp::ZERO);
+
+            time.store(START + 56_500, Ordering::Relaxed);
+            limiter.handle("a").unwrap().try_acquire(Claim::tokens(98)).unwrap().settle(98);
+            time.store(START + 60_500, Ordering::Relaxed);
+            limiter.with_ledger(|ledger, now| ledger.close_all_old(now));
+            sample_usage(&limiter, &history, sampled);
+
+            assert_eq!(history.hours(START + 60_500)[0].permille[58..], [980, 0], "{quota}");
+        }
+    }
 }

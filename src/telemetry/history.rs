@@ -39,21 +39,21 @@ struct Samples {
 }
 
 impl History {
-    /// Records a usage sample. Each item is `(limit id, quota, amount used, amount allowed)`.
-    pub fn record(&self, unix_ms: u64, usage: impl IntoIterator<Item = (String, String, u64, u64)>) {
-        let mut samples = self.0.lock().ignore_poison();
-        samples.advance_to(unix_ms / MINUTE_MS);
-        let slot = slot(samples.minute);
+    /// Records that `used` of the `allowed` amount of a quota was used at a time, which may be in an earlier minute.
+    pub fn record(&self, unix_ms: u64, limit_id: &str, quota: String, used: u64, allowed: u64) {
+        let permille = u128::from(used) * 1_000 / u128::from(allowed.max(1));
+        let permille = u16::try_from(permille).unwrap_or(u16::MAX);
+        let minute = unix_ms / MINUTE_MS;
 
-        for (limit, quota, used, allowed) in usage {
-            let permille = u128::from(used) * 1_000 / u128::from(allowed.max(1));
-            let permille = u16::try_from(permille).unwrap_or(u16::MAX);
-            let is_full = samples.quotas.len() >= MAX_QUOTAS;
-            let name = (limit, quota);
-            if permille > 0 && (!is_full || samples.quotas.contains_key(&name)) {
-                let minutes = samples.quotas.entry(name).or_insert([0; MINUTES]);
-                minutes[slot] = minutes[slot].max(permille);
-            }
+        let mut samples = self.0.lock().ignore_poison();
+        samples.advance_to(minute);
+
+        let name = (limit_id.to_owned(), quota);
+        let is_retained = samples.minute - minute < MINUTES as u64;
+        let has_room = samples.quotas.len() < MAX_QUOTAS || samples.quotas.contains_key(&name);
+        if permille > 0 && is_retained && has_room {
+            let peak = &mut samples.quotas.entry(name).or_insert([0; MINUTES])[slot(minute)];
+            *peak = permille.max(*peak);
         }
     }
 
@@ -73,8 +73,7 @@ impl History {
 }
 
 impl Samples {
-    /// Advances to `minute`, clearing the slots of the minutes in between. If the clock steps back, samples keep going
-    /// to the latest minute.
+    /// Advances to `minute`, clearing the slots of the minutes in between. It never goes back.
     fn advance_to(&mut self, minute: u64) {
         let begun = minute.saturating_sub(self.minute).min(MINUTES as u64);
         for minute in minute.saturating_sub(begun) + 1..=minute {
@@ -99,7 +98,7 @@ mod tests {
     use super::*;
 
     fn record(history: &History, minute: u64, limit: &str, used: u64) {
-        history.record(minute * MINUTE_MS + 5, [(limit.to_owned(), "100 tokens per 60s".to_owned(), used, 100)]);
+        history.record(minute * MINUTE_MS + 5, limit, "100 tokens per 60s".to_owned(), used, 100);
     }
 
     #[test]
@@ -117,11 +116,13 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_steps_back_loses_nothing() {
+    fn a_late_sample_counts_in_its_own_minute() {
         let history = History::default();
-        record(&history, 1_000, "a", 50);
-        record(&history, 990, "a", 70);
-        assert_eq!(history.hours(1_000 * MINUTE_MS)[0].permille[59], 700);
+        for (minute, used) in [(1_000, 50), (990, 70), (940, 90)] {
+            record(&history, minute, "a", used);
+        }
+        let permille = &history.hours(1_000 * MINUTE_MS)[0].permille;
+        assert_eq!([permille[49], permille[59], permille.iter().sum()], [700, 500, 1_200]);
     }
 
     #[test]

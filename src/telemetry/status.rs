@@ -49,17 +49,18 @@ pub struct PodStatus {
     pub leaving: bool,
     /// Replicas that prevent this pod from getting all or part of its share.
     pub blocked: Vec<Trouble>,
-    /// Limits that reject every request, because a window of over a minute began before the fleet did.
+    /// One entry for the limits that reject every request, because a window of over a minute began before the fleet did.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub closed: Vec<Trouble>,
     /// Other limits with such a window of which a part cannot be used, or whose changed amount has to wait. Where
-    /// the pods take over, it also has long buckets and sliding windows whose usage may be missing.
+    /// the pods take over, it also has long buckets and sliding windows whose usage may be missing. Each cause has one
+    /// entry.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unusable: Vec<Trouble>,
     /// Settings that are valid, but probably not what was meant.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub hints: Vec<Trouble>,
-    /// What this pod has taken over in the last hour, and why.
+    /// One entry with the limits of which this pod has taken over quota, while the lost pod is in `reclaimed`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub taken_over: Vec<Trouble>,
     /// The ids of the peers that are silent to this pod, but that another pod hears.
@@ -204,6 +205,9 @@ pub struct Peer {
     pub skew_ms: Option<i64>,
     /// Set if the peer has left or died. It has no share of windows that start at or after this time.
     pub gone_from_unix_ms: Option<u64>,
+    /// The name of a newer, reachable pod at the address of this silent one, which is not confirmed dead.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replaced_by: Option<String>,
 }
 
 /// The state of one limit.
@@ -522,6 +526,7 @@ impl From<&PeerStatus> for Peer {
             staleness_ms: peer.staleness.map(ms),
             skew_ms: peer.skew_ms,
             gone_from_unix_ms: peer.gone.map(|at| at.unix_ms()),
+            replaced_by: None,
         }
     }
 }

@@ -36,5 +36,6 @@ mod slot_monitoring;
 mod slot_queue;
 mod slot_settings;
 mod slots;
+mod status_problems;
 mod usage_log;
 mod usage_reports;

@@ -1,27 +1,31 @@
 //! Human-readable output of `quotum status`: problems first, then the usage of each limit.
-//!
-//! Each problem starts with its kind and ends with the suggested action.
 
+mod format;
 mod names;
+mod problems;
 
+use std::collections::BTreeSet;
 use std::fmt::{Result, Write};
 use std::time::Duration;
 
 use serde_json::Value;
 
+use self::format::{abbreviated, format_requests, format_time_as, is_in_fleet, readable_quota, this_pod_only};
+pub use self::format::{format_amount, format_duration, format_time, grouped, percent};
 use self::names::title;
+use self::problems::write_problems;
 use crate::ledger::BlockedKind;
 use crate::pod::{settings, terminal};
 use crate::telemetry::{
-    CallerUsage, CallersStatus, Class, ClassQuota, Excess, LearnedLimit, Limit, LimitUsage, Peer, PodStatus,
-    QuotaStatus, ShownMode, SlotUsage, WouldRefuse,
+    CallerUsage, CallersStatus, Class, ClassQuota, LearnedLimit, Limit, Peer, PodStatus, QuotaStatus, ShownMode,
+    SlotUsage, WouldRefuse,
 };
 
 /// Maximum number of peers listed by name. The rest are only counted.
 const MAX_NAMED_PEERS: usize = 12;
 
-/// Amounts from this on are abbreviated.
-const MILLION: u64 = 1_000_000;
+/// A limit is listed before the others from this usage on. The admin page's chart highlights the same.
+const NEARLY_USED_PERCENT: u128 = 90;
 
 /// Formats a status as text.
 pub(super) fn show(status: &PodStatus) -> String {
@@ -61,14 +65,6 @@ fn escaped(status: &PodStatus) -> PodStatus {
     PodStatus { config_refused, credentials_failing, ..serde_json::from_value(value).unwrap_or_default() }
 }
 
-/// Returns the suffix that marks a figure as covering only this pod. Empty if the pod has no peers.
-fn this_pod_only(status: &PodStatus) -> String {
-    match status.peers.iter().filter(|peer| peer.gone_from_unix_ms.is_none()).count() {
-        0 => String::new(),
-        peers => format!(" (this pod only, 1 of {})", peers + 1),
-    }
-}
-
 /// Returns the words that mark a figure as covering the fleet. Like `only`, they are empty if the pod has no peers.
 fn all_pods(only: &str) -> &'static str {
     if only.is_empty() { "" } else { " by all pods" }
@@ -91,20 +87,17 @@ fn write_status(status: &PodStatus, lines: &mut String) -> Result {
     }
 
     write_problems(status, lines)?;
-    for counts in status.would_refuse.iter().filter(|counts| counts.count > 0) {
+
+    let mut would_refuse = Vec::from_iter(status.would_refuse.iter().filter(|counts| counts.count > 0));
+    would_refuse.sort_by_key(|counts| std::cmp::Reverse(counts.count));
+    for counts in would_refuse {
         show_dry_run(counts, lines)?;
     }
 
     let only = this_pod_only(status);
     let all_reachable = status.peers.iter().all(|peer| peer.reachable || peer.gone_from_unix_ms.is_some());
-    for limit in &status.limits {
+    for limit in in_order(&status.limits) {
         show_limit(limit, &title(limit, &status.limits), all_reachable, &only, lines)?;
-        for other in &limit.mismatches {
-            let peer = status.peers.iter().find(|peer| peer.replica == other.peer);
-            let name = peer.map_or(&other.peer, |peer| &peer.node);
-            let theirs = readable_quota(&other.theirs);
-            writeln!(lines, "  {name} has another limit: {theirs}. Give all pods the same configuration.")?;
-        }
     }
 
     show_budgets(status, all_pods(&only), lines)?;
@@ -113,6 +106,25 @@ fn write_status(status: &PodStatus, lines: &mut String) -> Result {
         show_callers(kind, status.now_unix_ms, &only, lines)?;
     }
     Ok(())
+}
+
+/// Sorts the limits by model, and puts the models first that have a nearly used up limit. A finer order by usage would
+/// change every second under `--watch`.
+fn in_order(limits: &[Limit]) -> Vec<&Limit> {
+    fn model(limit: &Limit) -> &str {
+        limit.models.first().unwrap_or(&limit.limit_id)
+    }
+
+    let is_nearly_used = |used: u64, limit: u64| u128::from(used) * 100 >= u128::from(limit) * NEARLY_USED_PERCENT;
+    let is_tight = |limit: &&Limit| {
+        limit.quotas.iter().any(|quota| is_nearly_used(quota.used, quota.limit))
+            || limit.slots.is_some_and(|slots| is_nearly_used(slots.fleet_in_flight, slots.limit.into()))
+    };
+    let tight_models = BTreeSet::from_iter(limits.iter().filter(is_tight).map(model));
+
+    let mut limits = Vec::from_iter(limits);
+    limits.sort_by_key(|limit| (!tight_models.contains(model(limit)), model(limit), &limit.limit_id));
+    limits
 }
 
 fn show_budgets(status: &PodStatus, scope: &str, lines: &mut String) -> Result {
@@ -176,10 +188,6 @@ fn show_dry_run(counts: &WouldRefuse, lines: &mut String) -> Result {
     writeln!(lines, "  counted on this pod since it started{most}")
 }
 
-fn format_requests(count: u64) -> String {
-    format!("{} request{}", grouped(count), if count == 1 { "" } else { "s" })
-}
-
 fn show_slots(slots: SlotUsage, has_peers: bool, lines: &mut String) -> Result {
     let limit = grouped(slots.limit);
     let in_flight = grouped(slots.fleet_in_flight);
@@ -193,25 +201,6 @@ fn show_slots(slots: SlotUsage, has_peers: bool, lines: &mut String) -> Result {
         write!(lines, "; {} on this pod may be over the limit", grouped(slots.uncovered))?;
     }
     writeln!(lines)
-}
-
-/// Returns the percentage of a limit that is used, rounded down.
-pub fn percent(usage: &LimitUsage) -> u64 {
-    // The small addition keeps floating-point error from rounding an exact percentage down.
-    (usage.used * 100.0 / usage.limit + 1e-9) as u64
-}
-
-/// Formats an amount: `20,000`, or in dollars `$1,200.50`. Only amounts below a dollar show fractions of a cent.
-/// Others are rounded down, so that a budget never looks spent or untouched when it is not.
-pub fn format_amount(amount: f64, unit: &str) -> String {
-    match unit {
-        "usd" if amount < 1.0 => crate::Usd::from_micros((amount * 1e6).round() as u64).to_string(),
-        "usd" => {
-            let cents = (amount * 1e6).round() as u64 / 10_000;
-            format!("${}.{:02}", grouped(cents / 100), cents % 100)
-        }
-        _ => grouped(amount as u64),
-    }
 }
 
 fn show_callers(kind: &CallersStatus, now_unix_ms: u64, only: &str, lines: &mut String) -> Result {
@@ -271,183 +260,11 @@ fn format_peers(status: &PodStatus) -> String {
     let named: Vec<String> =
         live.iter().take(MAX_NAMED_PEERS).map(|peer| format!("{} ({})", peer.node, peer.addr)).collect();
     match live.len() {
-        0 if status.peers.iter().any(|peer| peer.gone_from_unix_ms.is_none()) => {
-            "no other pod that it can reach".into()
-        }
+        0 if status.peers.iter().any(is_in_fleet) => "no other pod that it can reach".into(),
         0 => "no other pod".into(),
         all if all > MAX_NAMED_PEERS => format!("{} and {} more", named.join(", "), all - MAX_NAMED_PEERS),
         _ => named.join(", "),
     }
-}
-
-fn write_problems(status: &PodStatus, lines: &mut String) -> Result {
-    write_fleet_problems(status, lines)?;
-    write_traffic_problems(status, lines)?;
-    write_pod_problems(status, lines)
-}
-
-fn write_fleet_problems(status: &PodStatus, lines: &mut String) -> Result {
-    for other in &status.duplicate_node {
-        writeln!(lines, "duplicate name: replica {other} is also named {}. Give each pod a unique name.", status.node)?;
-    }
-    for problem in status.sites.iter().filter_map(|site| site.problem.as_ref()) {
-        writeln!(lines, "site problem: {}.\n  To fix: {}", problem.why, problem.resolve)?;
-    }
-
-    for block in &status.blocked {
-        // A pod whose share is reclaimed gets its own line below. It stays here if it may block our share of budgets.
-        let may_block_budgets = matches!(block.kind, Some(BlockedKind::NoBudgetShare) | None);
-        if status.reclaimed.contains(&block.who) && !may_block_budgets {
-            continue;
-        }
-
-        // A command ends its line, so that it can be copied.
-        let (advice, command) = block.resolve.split_at(block.resolve.find(" run: ").unwrap_or(block.resolve.len()));
-        writeln!(lines, "blocked {}: {}; {advice}{}", block.who, block.why, command.replacen(". If ", "\n    If ", 1))?;
-    }
-
-    if status.needs_third_pod {
-        writeln!(
-            lines,
-            "two pods: recovery needs three. If one is lost, the other is no majority and gets only half of each limit."
-        )?;
-    }
-    for closed in &status.closed {
-        writeln!(lines, "closed: {}.\n  To open it now, {}.", closed.why, closed.resolve)?;
-    }
-    for unusable in &status.unusable {
-        writeln!(lines, "long window: {}.\n  To fix: {}.", unusable.why, unusable.resolve)?;
-    }
-
-    for silent in status.silent.iter().filter(|silent| !status.reclaimed.contains(&silent.who)) {
-        // The description names the pod, and the advice has its replica id where that is needed.
-        writeln!(lines, "unreachable: {}.\n  To fix: {}", silent.why, one_case_per_line(&silent.resolve))?;
-    }
-    for replica in &status.reclaimed {
-        show_reclaimed(status, replica, lines)?;
-    }
-
-    for hint in &status.hints {
-        writeln!(lines, "hint: {}.\n  Advice: {}.", hint.why, hint.resolve)?;
-    }
-    for takeover in &status.taken_over {
-        writeln!(lines, "taken over: {}.\n  Advice: {}.", takeover.why, takeover.resolve)?;
-    }
-    Ok(())
-}
-
-fn write_traffic_problems(status: &PodStatus, lines: &mut String) -> Result {
-    for limit in &status.limits {
-        if let Some(excess) = &limit.excess {
-            show_excess(limit, excess, lines)?;
-        }
-    }
-    for upstream in &status.upstreams {
-        writeln!(lines, "upstream of {upstream}{}", this_pod_only(status))?;
-    }
-    for upstream in &status.rejecting_upstreams {
-        writeln!(lines, "upstream of {}{}.", upstream.describe_rejections(), this_pod_only(status))?;
-        writeln!(lines, "  {}", upstream.rejection_advice())?;
-    }
-
-    for lookup in &status.failing_lookups {
-        writeln!(lines, "DNS lookups of {} are failing{}: {}.", lookup.host, this_pod_only(status), lookup.why)?;
-        writeln!(lines, "  Its last addresses are used until they are an hour old. Check your DNS servers.")?;
-    }
-
-    for operation in &status.unmetered {
-        let requests = format_requests(operation.responses);
-        let only = this_pod_only(status);
-        writeln!(lines, "no usage reported: {} at {}, for {requests}{only}.", operation.path, operation.deployment)?;
-        writeln!(lines, "  Their tokens are unknown, so the limit may be exceeded or underused.")?;
-    }
-
-    if let Some(most) = status.held_by_bounds.iter().max_by_key(|caller| caller.requests) {
-        let requests = format_requests(status.held_by_bounds.iter().map(|caller| caller.requests).sum());
-        let others = match status.held_by_bounds.len() - 1 {
-            0 => String::new(),
-            count => format!(" and {count} more"),
-        };
-
-        writeln!(
-            lines,
-            "held back by reservations: {requests} of {} {}{others}{}.",
-            most.each,
-            most.who,
-            this_pod_only(status)
-        )?;
-        writeln!(
-            lines,
-            "  The token limit was not used up, but requests in flight reserve the most that they can use."
-        )?;
-        writeln!(
-            lines,
-            "  To reserve less, write `overruns: repay` in the callers file (in LiteLLM, QUOTUM_OVERRUNS=repay)."
-        )?;
-    }
-    Ok(())
-}
-
-fn write_pod_problems(status: &PodStatus, lines: &mut String) -> Result {
-    for problem in status.credentials_failing.iter().flat_map(|problems| problems.lines()) {
-        writeln!(lines, "credential refresh failed: {problem}")?;
-    }
-    for problem in status.issuers.iter().filter_map(|issuer| issuer.problem()) {
-        writeln!(lines, "{problem}")?;
-    }
-
-    if let Some(log) = &status.usage_log {
-        if let Some(problem) = &log.failing {
-            writeln!(lines, "usage not saved: {problem}.")?;
-        }
-        if log.damaged_blocks > 0 {
-            let blocks = log.damaged_blocks;
-            writeln!(lines, "usage.log was damaged at startup (blocks skipped: {blocks}). Check the disk.")?;
-        }
-    }
-
-    if let Some(refused) = &status.config_refused {
-        for problem in refused.lines() {
-            writeln!(lines, "config rejected: {problem}")?;
-        }
-        writeln!(lines, "  The last valid version, if there is one, stays in effect.")?;
-        writeln!(lines, "  Fix the file, and the pod reloads it. The log and `quotum check-config` have the details.")?;
-    }
-
-    if let Some(fallback) = &status.discovery_fallback {
-        let since = format_time(fallback.since_unix_ms);
-        writeln!(
-            lines,
-            "discovery is degraded since {since}: {}; {}; {}",
-            fallback.why, fallback.meanwhile, fallback.resolve
-        )?;
-    }
-    Ok(())
-}
-
-fn show_reclaimed(status: &PodStatus, replica: &str, lines: &mut String) -> Result {
-    let name = status.peers.iter().find(|peer| peer.replica == replica).map_or(replica, |peer| &peer.node);
-    let Some(problem) = status.silent.iter().chain(&status.blocked).find(|problem| problem.who == replica) else {
-        return writeln!(lines, "reclaimed: {name} is silent, so the other pods use its share.");
-    };
-    let subject = if problem.why.starts_with(name) { String::new() } else { format!("{name}: ") };
-    writeln!(lines, "reclaimed: {subject}{}.\n  To fix: {}", problem.why, one_case_per_line(&problem.resolve))
-}
-
-/// Starts a line at each condition in a problem's advice. A command gets no full stop, so that it can be copied.
-fn one_case_per_line(advice: &str) -> String {
-    let cases = advice.split(". If ").map(|case| format!("{case}{}", if case.contains(" run: ") { "" } else { "." }));
-    Vec::from_iter(cases).join("\n    If ")
-}
-
-fn show_excess(limit: &Limit, excess: &Excess, lines: &mut String) -> Result {
-    let kind = if limit.mode == ShownMode::Observe { "over the limit in a dry run" } else { "over the limit" };
-    let quota = readable_quota(&excess.quota);
-    let amount = abbreviated(excess.amount);
-    let percent = if excess.percent == 0 { "under 1".to_owned() } else { grouped(excess.percent) };
-    let from = format_time(excess.at_unix_ms);
-    writeln!(lines, "{kind}: {} exceeded {quota} by {amount} ({percent}%) in the window from {from}.", limit.limit_id)?;
-    writeln!(lines, "  {}", excess.resolve)
 }
 
 /// Writes one limit's section. `only` is the result of `this_pod_only`, so it is empty if the pod has no peers.
@@ -471,10 +288,12 @@ fn show_limit(limit: &Limit, title: &str, all_reachable: bool, only: &str, lines
     if let Some(slots) = limit.slots {
         show_slots(slots, !only.is_empty(), lines)?;
     }
-    for quota in &limit.quotas {
+    // A window and the bucket that is paired with it are one configured limit, so they share a line.
+    for quota in limit.quotas.iter().filter(|quota| !limit.quotas.iter().any(|window| is_pair(window, quota))) {
         // This placeholder stands in for the quota of a deployment that is unlimited, or has only a budget or slots.
         if quota.limit < crate::Quota::MAX_AMOUNT {
-            show_quota(quota, all_reachable, all_pods(only), lines)?;
+            let bucket = limit.quotas.iter().find(|bucket| is_pair(quota, bucket));
+            show_quota(quota, bucket, all_reachable, all_pods(only), lines)?;
         } else if limit.slots.is_none() {
             writeln!(lines, "  no limit on tokens or requests")?;
         }
@@ -550,7 +369,20 @@ fn show_bucket(quota: &QuotaStatus, refill: u64, all_reachable: bool, lines: &mu
     }
 }
 
-fn show_quota(quota: &QuotaStatus, all_reachable: bool, scope: &str, lines: &mut String) -> Result {
+/// Returns whether a bucket refills at the rate of a window, as the one that is added to each of Azure's limits does.
+fn is_pair(window: &QuotaStatus, bucket: &QuotaStatus) -> bool {
+    let has_same_rate = bucket.refill == Some(window.limit) && bucket.window_ms == window.window_ms;
+    window.refill.is_none() && bucket.unit == window.unit && has_same_rate
+}
+
+/// Writes a quota's line. `bucket` is the bucket that is paired with it.
+fn show_quota(
+    quota: &QuotaStatus,
+    bucket: Option<&QuotaStatus>,
+    all_reachable: bool,
+    scope: &str,
+    lines: &mut String,
+) -> Result {
     if let Some(refill) = quota.refill {
         return show_bucket(quota, refill, all_reachable, lines);
     }
@@ -571,69 +403,17 @@ fn show_quota(quota: &QuotaStatus, all_reachable: bool, scope: &str, lines: &mut
         let state = if quota.unusable.is_some() { "unusable" } else { "held by unreachable pods" };
         write!(lines, "; {} {state}", abbreviated(held))?;
     }
-    writeln!(lines, ")")?;
 
     // `vested` is the part of the limit that has been released so far. `remaining` includes the unreleased rest.
     let later = quota.limit.saturating_sub(quota.vested).min(quota.remaining);
-    let left = abbreviated((quota.remaining - later).saturating_sub(held));
+    let left = (quota.remaining - later).saturating_sub(held);
     let later = if later > 0 { format!(", and {} to be released", abbreviated(later)) } else { String::new() };
-    writeln!(lines, "    {} used{scope}, {left} left{later}", abbreviated(quota.used))
-}
+    write!(lines, "): {} used{scope}, {} left{later}", abbreviated(quota.used), abbreviated(left))?;
 
-/// Rewrites a quota's description: `100000000 tokens per 2592000s` becomes `100M tokens per 30d`.
-///
-/// An amount below a million stays as it is configured, without commas, because scripts match that form.
-fn readable_quota(quota: &str) -> String {
-    let seconds = |word: &str| word.strip_suffix('s')?.parse::<u64>().ok();
-    let words = quota.split(' ').map(|word| match (word.parse::<u64>(), seconds(word)) {
-        (Ok(amount), _) if amount >= MILLION => abbreviated(amount),
-        (_, Some(86_400)) => "day".to_owned(),
-        (_, Some(3_600)) => "hour".to_owned(),
-        (_, Some(seconds @ 61..)) => {
-            let unit = [(86_400, 'd'), (3_600, 'h'), (60, 'm')].into_iter().find(|(unit, _)| seconds % unit == 0);
-            unit.map_or_else(|| word.to_owned(), |(unit, name)| format!("{}{name}", seconds / unit))
-        }
-        _ => word.to_owned(),
-    });
-    words.collect::<Vec<_>>().join(" ")
-}
-
-/// Returns a number with commas, or from a million on with up to three digits, rounded down: 83.3M.
-fn abbreviated(number: u64) -> String {
-    let units = [(MILLION * MILLION, 'T'), (1_000 * MILLION, 'B'), (MILLION, 'M')];
-    let Some((unit, name)) = units.into_iter().find(|(unit, _)| number >= *unit) else { return grouped(number) };
-    let step = 10u64.pow(number.ilog10() - 2);
-    format!("{}{name}", (number / step * step) as f64 / unit as f64)
-}
-
-/// Returns a number with commas: 100,000.
-pub fn grouped(number: impl Into<u128>) -> String {
-    let digits = number.into().to_string();
-    let parts: Vec<&str> =
-        digits.as_bytes().rchunks(3).rev().map(|part| std::str::from_utf8(part).unwrap_or("")).collect();
-    parts.join(",")
-}
-
-/// Formats a duration in milliseconds, with a decimal only below 10 s.
-pub fn format_duration(ms: u64) -> String {
-    let seconds = Duration::from_millis(ms).as_secs();
-    match seconds {
-        0..10 => format!("{}.{} s", seconds, ms % 1_000 / 100),
-        10..120 => format!("{seconds} s"),
-        120..7_200 => format!("{} min", seconds / 60),
-        7_200..172_800 => format!("{} h", (seconds + 1_800) / 3_600),
-        _ => format!("{} days", seconds / 86_400),
+    if let Some(bucket) = bucket.filter(|bucket| bucket.remaining < left) {
+        write!(lines, ", {} available now", abbreviated(bucket.remaining))?;
     }
-}
-
-/// Formats a Unix time in milliseconds as UTC.
-pub fn format_time(unix_ms: u64) -> String {
-    format_time_as(unix_ms, "%F %T UTC")
-}
-
-fn format_time_as(unix_ms: u64, format: &str) -> String {
-    let at = i64::try_from(unix_ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
-    at.map_or_else(|| "an unknown time".into(), |at| at.strftime(format).to_string())
+    writeln!(lines)
 }
 
 #[cfg(test)]

@@ -37,6 +37,11 @@ impl RecentUsage {
         }
     }
 
+    #[cfg(feature = "pod")]
+    pub(crate) fn all(&self) -> impl Iterator<Item = (&Key, &VecDeque<(Window, u64)>)> {
+        self.0.iter()
+    }
+
     pub(crate) fn of(&self, key: &Key, now: Timestamp) -> impl Iterator<Item = (Window, u64)> {
         self.0.get(key).into_iter().flatten().copied().filter(move |(window, _)| is_recent(*window, now))
     }

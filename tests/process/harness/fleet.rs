@@ -89,8 +89,13 @@ impl Fleet {
 
     /// Starts pod `number`, with the name, config file and gossip address for that number.
     pub fn run(&self, number: usize) -> Result<Pod, Option<i32>> {
-        let (own, seeds, name) = (&self.gossip[number], self.gossip.join(","), format!("pod-{number}"));
-        let config = self.folder.path(&format!("{name}.yaml"));
+        self.run_as(number, &format!("pod-{number}"))
+    }
+
+    /// As [`Fleet::run`], under any name.
+    pub fn run_as(&self, number: usize, name: &str) -> Result<Pod, Option<i32>> {
+        let (own, seeds) = (&self.gossip[number], self.gossip.join(","));
+        let config = self.folder.path(&format!("pod-{number}.yaml"));
         let key = self.folder.path("key");
         let arguments = [
             ["--config", &config],
@@ -100,10 +105,10 @@ impl Fleet {
             ["--gossip-listen", own],
             ["--gossip-advertise", own],
             ["--seeds", &seeds],
-            ["--node", &name],
+            ["--node", name],
         ];
         let state = self.has_state.then(|| ("QUOTUM_STATE_DIR", format!("state-{number}")));
-        Pod::try_spawn(&self.folder, &name, quotum(&["serve"]).args(arguments.as_flattened()).envs(state))
+        Pod::try_spawn(&self.folder, name, quotum(&["serve"]).args(arguments.as_flattened()).envs(state))
     }
 
     pub fn log(&self, number: usize) -> String {

@@ -27,7 +27,8 @@ pub(super) fn instead_of_ids(text: &str, status: &PodStatus) -> String {
         }
     }
 
-    for peer in status.peers.iter().filter(|peer| !peer.reachable && has_usable_name(peer, status)) {
+    let is_silent = |peer: &Peer| !peer.reachable && peer.gone_from_unix_ms.is_none();
+    for peer in status.peers.iter().filter(|peer| is_silent(peer) && has_usable_name(peer, status)) {
         text = text.replace(&format!("quotum forget {}", peer.replica), &format!("quotum forget {}", peer.node));
     }
     text
@@ -43,6 +44,7 @@ fn has_usable_name(peer: &Peer, status: &PodStatus) -> bool {
     let name = &peer.node;
     let is_plain = name.starts_with(|first: char| first.is_ascii_alphanumeric())
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte));
-    let namesakes = status.peers.iter().filter(|other| other.node == *name).count();
+    let namesakes =
+        status.peers.iter().filter(|other| other.node == *name && other.gone_from_unix_ms.is_none()).count();
     is_plain && namesakes == 1 && status.node != *name
 }

@@ -85,11 +85,11 @@ fn status_shows_peers_and_usage() {
         show(&status),
         "pod-a (10.0.0.1:7946) is ready\n\
          shares its limits with pod-b (10.0.0.2:7946)\n\
+         different limits: pod-b has another limit for gpt-4o: 5 tokens per 60s.\n  \
+         Give all pods the same configuration.\n\
          \n\
          gpt-4o: 12 requests rejected by this pod\n  \
-         73% of 100,000 tokens used, resets in 12 s (100000 tokens per 60s)\n    \
-         73,999 used by all pods, 26,001 left\n  \
-         pod-b has another limit: 5 tokens per 60s. Give all pods the same configuration."
+         73% of 100,000 tokens used, resets in 12 s (100000 tokens per 60s): 73,999 used by all pods, 26,001 left"
     );
 }
 
@@ -133,7 +133,7 @@ fn large_amounts_and_long_windows_are_readable() {
     });
     let status = serde_json::json!({"peers": [{}], "limits": [{"quotas": [quota]}]});
     let lines = show(&serde_json::from_value(status).unwrap());
-    let expected = "1% of 100M tokens used, resets in 6 days (100M tokens per 30d; 83.3M released so far)\n    \
+    let expected = "1% of 100M tokens used, resets in 6 days (100M tokens per 30d; 83.3M released so far): \
          1.29M used by all pods, 82M left, and 16.6M to be released";
     assert!(lines.ends_with(expected), "{lines}");
     for (quota, readable) in [
@@ -219,7 +219,7 @@ fn names_from_callers_and_peers_cannot_forge_lines_or_control_the_terminal() {
     };
     let escaped = r"x\u{1b}[2J\nsilent  pod-b\u{202e}";
     assert_eq!(shown("x\x1b[2J\nsilent  pod-b\u{202e}"), shown("NAME").replace("NAME", escaped));
-    assert_eq!(shown("NAME").matches("NAME").count(), 7);
+    assert_eq!(shown("NAME").matches("NAME").count(), 8);
 }
 
 #[test]
@@ -290,7 +290,7 @@ fn bucket_starts_with_the_configured_amount_and_never_resets() {
             ..QuotaStatus::default()
         };
         let mut line = String::new();
-        show_quota(&quota, false, "", &mut line).unwrap();
+        show_quota(&quota, None, false, "", &mut line).unwrap();
         assert_eq!(line, format!("  100,000 input tokens {expected}\n"));
     }
 }
@@ -313,9 +313,10 @@ fn limit_id_is_shown_only_if_its_models_do_not_identify_it() {
 #[test]
 fn problems_use_names_instead_of_ids_where_that_is_safe() {
     let peer = |replica: &str, node: &str| Peer { replica: replica.into(), node: node.into(), ..Peer::default() };
+    let departed = Peer { gone_from_unix_ms: Some(5), ..peer("a0", "pod-1") };
     let status = PodStatus {
         limits: vec![Limit { limit_id: "gpt-4d036bb23135924a".into(), models: vec!["gpt".into()], ..Limit::default() }],
-        peers: vec![peer("a1", "pod-1"), peer("b2", "twin"), peer("c3", "twin"), peer("d4", "x; reboot")],
+        peers: vec![departed, peer("a1", "pod-1"), peer("b2", "twin"), peer("c3", "twin"), peer("d4", "x; reboot")],
         ..PodStatus::default()
     };
     let text = "of gpt-4d036bb23135924a: quotum forget a1, quotum forget b2, quotum forget d4";
@@ -323,4 +324,70 @@ fn problems_use_names_instead_of_ids_where_that_is_safe() {
     let named = names::instead_of_ids(text, &status);
 
     assert_eq!(named, "of gpt: quotum forget pod-1, quotum forget b2, quotum forget d4");
+}
+
+fn shown(status: Value) -> Vec<String> {
+    show(&serde_json::from_value(status).unwrap()).lines().skip(1).map(str::to_owned).collect()
+}
+
+#[test]
+fn one_cause_gets_one_entry_and_the_worst_is_first() {
+    let ids = ["a", "b", "c", "d", "e"];
+    let mismatches = ["1", "2"].map(|peer| serde_json::json!({"peer": peer, "theirs": "5 tokens per 60s"}));
+    let limits = ids.map(|id| {
+        let excess = serde_json::json!({"quota": "9 tokens", "percent": u8::from(id == "c"), "resolve": "Bound it."});
+        serde_json::json!({"limit_id": id, "mismatches": mismatches, "excess": excess})
+    });
+    let spent = |observed| serde_json::json!([{"quota": "$5.00 per day", "limit": 5, "used": 5, "observed": observed}]);
+
+    let lines = shown(serde_json::json!({
+        "peers": [{"replica": "1", "node": "pod-1"}, {"replica": "2", "node": "pod-2"}],
+        "now_unix_ms": 600_000,
+        "limits": limits,
+        "hints": [{"why": "shared key", "resolve": "merge"}],
+        "upstreams": ids.map(|id| serde_json::json!({"deployment": id, "outcome": "denied", "in_a_row": 2})),
+        "budgets": [{"name": "real", "limits": spent(false)}, {"name": "observed", "limits": spent(true)}],
+    }));
+
+    assert_eq!(
+        Vec::from_iter(lines.iter().take_while(|line| !line.is_empty())),
+        [
+            "budget used up: real has spent its $5.00 per day, which resets in 0.0 s.",
+            "upstream of a is failing (2 in a row), last outcome denied, 10 min ago (this pod only, 1 of 3)",
+            "  The same applies to b, c, d and 1 more.",
+            "different limits: pod-1 and pod-2 have other limits for a, b, c and 2 more, such as 5 tokens per 60s for a.",
+            "  Give all pods the same configuration.",
+            "over the limit: c exceeded 9 tokens by 0 (1%) in the window from 1970-01-01 00:00:00 UTC.",
+            "  Also exceeded: a, b, d and 1 more.",
+            "  Bound it.",
+            "hint: shared key.",
+            "  Advice: merge.",
+        ]
+    );
+}
+
+#[test]
+fn a_models_limits_are_adjacent_and_a_nearly_used_one_brings_them_to_the_top() {
+    let limits = [("1", "gpt", 0), ("2", "claude", 89), ("3", "mini", 0), ("4", "gpt", 0), ("5", "mini", 90)];
+    let limits = limits.map(|(id, model, used)| {
+        serde_json::json!({"limit_id": id, "models": [model], "quotas": [{"limit": 100, "used": used}]})
+    });
+
+    let mut titles = shown(serde_json::json!({"limits": limits}));
+    titles.retain(|line| line.starts_with(char::is_alphabetic));
+
+    assert_eq!(titles, ["mini (limit 3)", "mini (limit 5)", "claude", "gpt (limit 1)", "gpt (limit 4)"]);
+}
+
+#[test]
+fn only_a_bucket_with_a_windows_rate_shares_its_line() {
+    let quotas = |refill: u64, remaining: u64| {
+        let window = serde_json::json!({"unit": "tokens", "limit": 100, "vested": 100, "used": 40, "remaining": 60});
+        let bucket = serde_json::json!({"unit": "tokens", "limit": 80, "refill": refill, "remaining": remaining});
+        shown(serde_json::json!({"limits": [{"quotas": [bucket, window]}]})).split_off(2)
+    };
+
+    assert!(matches!(&quotas(100, 50)[..], [line] if line.ends_with("40 used, 60 left, 50 available now")));
+    assert!(matches!(&quotas(100, 80)[..], [line] if line.ends_with("40 used, 60 left")));
+    assert_eq!(quotas(90, 50).len(), 2);
 }

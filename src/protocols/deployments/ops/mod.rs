@@ -26,6 +26,8 @@ pub(crate) mod receive;
 mod reclaimed;
 pub(crate) mod relay;
 pub(crate) mod rollover;
+#[cfg(feature = "pod")]
+pub(crate) mod samples;
 mod savings;
 pub(crate) mod send;
 pub(crate) mod standing;
