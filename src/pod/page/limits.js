@@ -68,14 +68,16 @@ function classesPart({ classes }) {
     counts("Queued on this pod now", "waiting"), counts("Rejected by this pod since it started", "refused_total"));
 }
 
-function budgetPart(status, limit, budget) {
+function budgetPart(status, { limit, rejected }, budget) {
   const ids = budget.deployments, others = ids.filter((id) => !limit.deployments.includes(id));
   const isForAll = limit.deployments.every((id) => ids.includes(id));
+  const mayReject = rejected > 0 && budget.limits.some((one) => !one.observed && one.used > 0 && one.used < one.limit);
   return part(
     element("h4", {}, isUnnamed(budget) ? "Budget" : `Budget of ${budget.name}`),
     !isForAll && line("small soft", `For ${limitNames(status, ids)}`),
     isForAll && others.length > 0 && line("small soft", `Shared with ${limitNames(status, others)}`),
-    budget.limits.map((one) => meter(budget.name, one)));
+    budget.limits.map((one) => meter(budget.name, one)),
+    mayReject && line("small warning", "This budget rejects a request that could cost more than is left."));
 }
 
 // The warnings of a card. Each ends when its cause does.
@@ -143,7 +145,7 @@ function limitCard(status, card, history) {
     limitFacts(limit),
     !quotas.length && !limit.slots && !budgets.length && line("soft note", "No limit on tokens or requests"),
     element("div", { class: "parts" },
-      budgets.map((budget) => budgetPart(status, limit, budget)),
+      budgets.map((budget) => budgetPart(status, card, budget)),
       quotas.map((quota) => quotaPart(status, limit, quota, history.get(`${limit.limit_id}\n${quota.quota}`) ?? [])),
       limit.slots && slotsPart(status, limit),
       limit.classes && classesPart(limit)));

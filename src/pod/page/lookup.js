@@ -29,21 +29,22 @@ function lookupQueries(status, text) {
 
 const shellWord = (text) => (/^[\w@%+=:,./-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`);
 
-function resetAdvice(account, limit) {
+function resetAdvice(status, account, limit) {
   const target = selectorOf(account).map(shellWord).join(" ");
-  const command = `quotum budget ${target} --unit ${limit.unit} --window ${limit.window} --reset`;
+  // A Python pod may lack the binary.
+  const command = `${status.pod ? "python -m " : ""}quotum budget ${target} --unit ${limit.unit} --window ${limit.window} --reset`;
   return line("small soft", "To clear the debt and the usage, run: ", element("code", {}, command));
 }
 
-function foundAccount(account) {
-  const details = (limit) => [meter(account.name, limit, exactAmount), limit.debt > 0 && resetAdvice(account, limit)];
+function foundAccount(status, account) {
+  const details = (limit) => [meter(account.name, limit, exactAmount), limit.debt > 0 && resetAdvice(status, account, limit)];
   return [element("h3", {}, account.name), element("div", {}, stateTag(accountState(account)), rejections(account)), account.limits.map(details)];
 }
 
 const knownCallers = (answers) => answers.flatMap((answer) => answer.callers ?? []).filter((account) => account.is_known !== false);
 
 // `answers` has the result of `ask` for each query.
-function found(text, answers) {
+function found(status, text, answers) {
   if (!answers) return line("soft", "Loading …");
   const known = knownCallers(answers), advice = answers.find((answer) => answer.advice)?.advice;
 
@@ -52,13 +53,13 @@ function found(text, answers) {
   const isExpected = (answer) => !hasLabel(text) && (answer.code === 404 || isNoHash(answer));
   const errors = [...new Set(answers.filter((answer) => answer.error && !isExpected(answer)).map((answer) => answer.error.message))];
   return [
-    known.map(foundAccount),
+    known.map((account) => foundAccount(status, account)),
     errors.map((message) => line("", message)),
     !known.length && !errors.length && [line("", UNKNOWN_CALLER), advice && line("small soft", advice)],
     answers.length > 0 && ageLine(answers[0]),
   ];
 }
 
-function showLookup({ text, answers }) {
-  update("found", text && found(text, answers));
+function showLookup(status, { text, answers }) {
+  update("found", text && found(status, text, answers));
 }

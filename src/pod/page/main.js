@@ -99,7 +99,7 @@ function render() {
   showPods(status, isStale);
   showLimits(status, page.history);
   showCallers(status, kind, page.reports.get(kind));
-  showLookup(page.lookup);
+  showLookup(status, page.lookup);
   showSignIn(page.reports.get(kind));
   showLinks();
 

@@ -143,6 +143,6 @@ function showDryRuns(status) {
     line("small soft", "Counted on this pod since it started.", one.callers && ` Most affected: ${one.callers.slice(0, 5).map(({ who, count }) => `${who} (${grouped(count)})`).join(", ")}`));
   const notice = status.dry_run && element("li", {},
     line("", dryRunTag(), " QUOTUM_DRY_RUN is set on this pod, so no limit rejects a request."),
-    line("small soft", "To enforce the limits, restart the pods without that variable."));
+    line("small soft", status.pod && status.caller_kinds && "LiteLLM's own limits still apply. ", "To enforce the limits, restart the pods without that variable."));
   update("dry-runs", notice, shown.map(item), more && element("li", { class: "plain" }, more));
 }
