@@ -152,6 +152,13 @@ impl Pod {
         declared.iter().try_for_each(|one| one.read_terms().map(drop)).map_err(PyValueError::new_err)
     }
 
+    /// Replaces the status's hints with those in a JSON list.
+    fn set_hints(&self, hints: &str) -> PyResult<()> {
+        let hints = serde_json::from_str(hints).map_err(|error| PyValueError::new_err(error.to_string()))?;
+        *self.shared.hints.lock().ignore_poison() = hints;
+        Ok(())
+    }
+
     /// Sets the deployments and their limits, given as a JSON list. The first call also starts the pod's limiter, or
     /// connects to the worker that already runs it.
     fn declare(&self, deployments: &str) -> PyResult<()> {
@@ -204,9 +211,10 @@ impl Pod {
     /// for refunds from in-flight requests if no deployment has capacity. Meanwhile it does not hold `paid`, a result
     /// of `pay`, and after a rejection that reservation may be empty. With `is_probe`, an empty list replaces `Denied`.
     /// A request that queues again passes the seconds that it has `waited` here, and `waited_for_caller` in `pay`.
+    /// `payments` are all the results of `pay` that the request holds.
     #[pyo3(signature = (
         levels, api, body, priority = None, caller = None, waits = false, paid = None, is_probe = false, waited = 0.0,
-        waited_for_caller = 0.0
+        waited_for_caller = 0.0, payments = Vec::new()
     ))]
     #[expect(clippy::too_many_arguments, reason = "they are keywords in Python")]
     fn reserve<'py>(
@@ -222,6 +230,7 @@ impl Pod {
         is_probe: bool,
         waited: f64,
         waited_for_caller: f64,
+        payments: Vec<u64>,
     ) -> PyResult<Bound<'py, PyAny>> {
         let waited = Duration::try_from_secs_f64(waited).unwrap_or_default();
         let waited_for_caller = Duration::try_from_secs_f64(waited_for_caller).unwrap_or_default();
@@ -231,6 +240,7 @@ impl Pod {
                 class: priority.clone(),
                 caller: caller.clone(),
                 paid,
+                payments: payments.clone(),
                 is_probe,
                 ..request
             })
