@@ -6,12 +6,10 @@
 //! Invariant: such a request takes no quota from an observed rate limit, also when it is settled.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use super::permit::{Charge, Permit};
 use super::shared::Handle;
-use crate::poison::IgnorePoison;
 use crate::quota::{Claim, Quota, Timestamp};
 
 impl Handle {
@@ -37,25 +35,5 @@ impl Permit<'_> {
     #[cfg(feature = "tower")]
     pub(crate) fn is_observed(&self) -> bool {
         self.handle.policy().mode == crate::Mode::Observe
-    }
-}
-
-/// Numbers of requests, by the internal name of their limit and by its quota.
-pub(super) type Counts = BTreeMap<(Arc<str>, Quota), u64>;
-
-/// The overridden rejections that no pod has collected yet.
-#[derive(Debug, Default)]
-pub(super) struct Overridden(Mutex<Counts>);
-
-impl Overridden {
-    pub(super) fn count(&self, limit: &Arc<str>, quota: Quota) {
-        // The amount is left out, because each caller can have its own.
-        let key = (Arc::clone(limit), quota.with_amount(1));
-        *self.0.lock().ignore_poison().entry(key).or_default() += 1;
-    }
-
-    #[cfg(feature = "pod")]
-    pub(super) fn take(&self) -> Counts {
-        std::mem::take(&mut self.0.lock().ignore_poison())
     }
 }

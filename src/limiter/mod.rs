@@ -18,6 +18,7 @@ mod handle;
 pub(crate) mod journal;
 #[cfg(feature = "tower")]
 mod late;
+mod overridden;
 mod pause;
 mod permit;
 pub(crate) mod policy;
@@ -153,8 +154,8 @@ impl Limiter {
 
     /// Returns how many rejections by each per-caller quota a dry run has overridden since the last call.
     #[cfg(feature = "pod")]
-    pub(crate) fn take_overridden(&self) -> dry_run::Counts {
-        self.inner.dry_run.as_ref().map(dry_run::Overridden::take).unwrap_or_default()
+    pub(crate) fn take_overridden(&self) -> overridden::Counts {
+        self.inner.dry_run.as_ref().map(overridden::Overridden::take).unwrap_or_default()
     }
 
     /// Returns the current time on the limiter's clock.

@@ -51,7 +51,15 @@ fn guaranteed_share_is_enforced_across_a_restart() {
     pod.signal("TERM");
     assert_eq!(pod.wait_for_exit(), Some(0));
     let pod = Pod::start(&pod.folder, &pod.folder.read("quotum.yaml"), &[]);
-    assert_eq!([served(&pod, BATCH, 99), served(&pod, INTERACTIVE, 99)], [0, 27]);
+    assert_eq!(served(&pod, BATCH, 99), 0);
+
+    // Just after its rejection, `batch` keeps what is left beside the guarantee.
+    let mut count = 0;
+    until("the guaranteed class has used the rest of the limit", || {
+        count += served(&pod, INTERACTIVE, 99);
+        count >= 27
+    });
+    assert_eq!(count, 27);
 }
 
 #[test]

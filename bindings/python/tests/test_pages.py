@@ -21,9 +21,9 @@ EXAMPLES = [
 
 
 @pytest.mark.parametrize("example", EXAMPLES)
-def test_an_example_runs(example: str) -> None:
+def test_an_example_runs(example: str, tmp_path: Path) -> None:
     environment = {name: value for name, value in os.environ.items() if not name.startswith("QUOTUM_")}
-    subprocess.run([sys.executable, "-c", example], check=True, env=environment)
+    subprocess.run([sys.executable, "-c", example], check=True, env=environment, cwd=tmp_path)
 
 
 def test_the_guide_shows_the_output_of_its_last_example() -> None:
