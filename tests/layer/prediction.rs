@@ -20,7 +20,7 @@ const TOKENS: u64 = 200;
 
 fn limiter(is_dry_run: bool, quota: Quota) -> Limiter {
     let variables = |name: &str| (name == "QUOTUM_DRY_RUN").then(|| is_dry_run.to_string());
-    let builder = quotum::pod::settings::builder(&|name| variables(name).map(Into::into)).unwrap();
+    let builder = quotum::pod::settings::builder(&variables).unwrap();
     builder.clock(Virtual(Instant::now())).deployment("d", [quota]).preset(Preset::WholeLimit).build().unwrap()
 }
 
