@@ -13,7 +13,7 @@ use super::message::Descriptor;
 const BACKEND: &str = "backend_name";
 const MODEL: &str = "model_name_override";
 
-/// What the descriptors of one group have in common.
+/// The key by which descriptors are grouped.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Group<'a> {
     /// One of the two names may be empty.

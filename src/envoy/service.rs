@@ -430,7 +430,7 @@ impl Service {
                 |index: &usize| !is_unlimited[*index] && !is_over(&statuses[*index]) && !is_exhausted(*index);
             let passed: Vec<usize> = (0..statuses.len()).filter(has_passed).collect();
 
-            // An empty list tells Envoy that every backend is exhausted, and a missing one that no quota applies.
+            // For Envoy, an empty list means that every backend is exhausted. A missing list means that no quota applies.
             let descriptors = passed.iter().map(|index| &request.descriptors[*index]);
             let backends = (!verdict.groups.is_empty()).then(|| backends(descriptors));
             let rules = passed.iter().filter_map(|index| counted[*index].as_ref());

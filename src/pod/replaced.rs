@@ -59,7 +59,7 @@ pub(super) fn explain(limiter: &Limiter, status: &mut Status, reclaimed: &mut Ve
     all
 }
 
-/// Returns the name of a newer pod that replies at a peer's address, if no pod hears that peer any more.
+/// Returns the name of a newer pod that replies at a peer's address, if that peer is silent to every pod.
 fn successor(limiter: &Limiter, status: &Status, peer: &PeerStatus) -> Option<String> {
     if peer.reachable || peer.gone.is_some() || peer.staleness.is_some_and(|silence| silence < MIN_SILENCE) {
         return None;

@@ -51,7 +51,7 @@ const STORED: [&str; 7] = [
 /// The fields that are known to let the upstream run tools, apart from those that list tools.
 const HOSTED: [&str; 4] = ["agent", "data_sources", "mcp_servers", "web_search_options"];
 
-/// What a request has beside its conversation.
+/// The size of a request's tools, schemas and unknown fields.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Extras {
     prompt: Prompt,

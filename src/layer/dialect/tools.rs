@@ -279,7 +279,7 @@ impl Search<'_> {
     }
 }
 
-/// What the fields of a tool show, without their content.
+/// A summary of a tool's top-level fields.
 #[derive(Default)]
 struct ToolOutline<'a> {
     tool_type: Cow<'a, str>,

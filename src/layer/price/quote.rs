@@ -328,7 +328,7 @@ impl Quote {
     fn tool_price(&self, family: &str, model: &str) -> &Price {
         let prices = &self.prices;
         let if_free = || prices.own.is_free().then_some(&*prices.own);
-        let for_images = || prices.unlisted_for_images().filter(|_| family == IMAGE);
+        let for_images = || if family == IMAGE { prices.unlisted_for_images() } else { None };
         prices.other(model).or_else(if_free).or_else(for_images).unwrap_or_else(|| prices.unlisted())
     }
 

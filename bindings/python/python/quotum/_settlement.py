@@ -173,7 +173,7 @@ def is_of_failed_stream(event: Mapping[str, Any], response: Any) -> bool:
 
 
 def known_tokens(answer: Answer) -> Tokens:
-    """Returns an answer's tokens where no reservation can stand in for a missing count."""
+    """Returns the tokens of an answer that had no reservation. A count that it does not report is zero."""
     prompt, output = answer.prompt or 0, answer.output or 0
     return answer.tokens or (prompt, answer.cached, output, prompt + output)
 
