@@ -147,6 +147,8 @@ pub(crate) enum Canary {
     ExcessOfAllowed,
     ExcessOfForgotten,
     ExcessOfDoubled,
+    BudgetSpentOnBothSides,
+    RefundDropped,
     PresetFailsOver,
     PresetAdmits,
     PresetEstimates,
@@ -470,6 +472,8 @@ impl Canary {
         (Self::ExcessOfAllowed, "excess-allowed", "a day admits 10% more than its amount", "whole-limit"),
         (Self::ExcessOfForgotten, "excess-forgotten", "a restart admits 110% of what it forgets", "whole-limit"),
         (Self::ExcessOfDoubled, "excess-doubled", "a cut-off pod admits 110% of its share", "whole-limit"),
+        (Self::BudgetSpentOnBothSides, "excess-budget", "each side of a cut spends a whole budget", "whole-limit"),
+        (Self::RefundDropped, "refund-dropped", "a response's unused reservation stays charged", "whole-limit"),
         (Self::PresetFailsOver, "never-fails-over", "never_exceed selects lost_pods: failover", "never-exceed"),
         (Self::FirstWindowAdmit, "never-admits-first", "never_exceed selects first_window: admit", "never-exceed"),
         (

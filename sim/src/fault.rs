@@ -30,6 +30,8 @@ pub(crate) enum Fault {
     /// The links of the pod at address number `slot` alternate between up and down. With a `period` of zero they stay
     /// down.
     Flap { slot: usize, period: Micros },
+    /// The pods at these address numbers can reach only each other.
+    CutOff { slots: Vec<usize> },
     /// The pod at address number `slot` processes incoming datagrams with this delay.
     Slow { slot: usize, by: Micros },
     /// The pod at address number `slot` stops its periodic gossip, but keeps serving requests.
@@ -98,6 +100,7 @@ impl Fault {
             Self::OneWay { .. } => "one-way cut",
             Self::Split { .. } => "split",
             Self::Flap { .. } => "flapping link",
+            Self::CutOff { .. } => "several pods are cut off",
             Self::Slow { .. } => "slow replica",
             Self::Pause { .. } => "gossip pause",
             Self::ClockStep { .. } => "clock step",

@@ -80,6 +80,10 @@ pub(crate) struct Outages {
     pub(crate) has_long_responses: bool,
     /// Whether the first pods run like those of 0.8.0 without a preset, until [`Outage::AddPreset`].
     pub(crate) adds_preset: bool,
+    /// Whether clients also take callers' days and budgets, which the pods then store in `usage.log`.
+    pub(crate) takes_budgets: bool,
+    /// Whether some long responses refund nearly all of their reservations.
+    pub(crate) has_large_refunds: bool,
 }
 
 /// The one edit of a run. It results in the limits of the scenario `life`.
@@ -119,7 +123,15 @@ pub(crate) enum Outage {
     Cut {
         slot: usize,
     },
-    /// Ends a stall or a cut.
+    /// Blocks the gossip between some pods and the others. It has a bit for each of their address numbers.
+    CutGroup {
+        slots: u128,
+    },
+    /// Blocks the gossip between two pods.
+    BreakLink {
+        slots: [usize; 2],
+    },
+    /// Ends a stall or a cut, or repairs a link.
     Heal,
     /// Pods that start or reload from now on get the edited limits.
     Edit,

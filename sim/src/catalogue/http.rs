@@ -386,6 +386,8 @@ fn outages(seed: u64, preset: Preset) -> Plan {
     let directory = rng.pick(&[Directory::Static, Directory::Name]);
     plan.preset = Some(preset);
     plan.slots = rng.pick(&[2, 3, 3, 3]);
+    // A stream of its own leaves the plans of the smaller fleets as they are.
+    plan.slots = Rng::stream(seed, "larger fleets").pick(&[plan.slots, plan.slots, plan.slots, 4, 5]);
     plan.workload.shape = rng.pick(&[Shape::Uniform, Shape::Zipf, Shape::One]);
     plan.clock_range_ms = 15;
     // The second rule needs a wait of two round trips, and one takes up to 20 ms with turmoil's steps of 5 ms.
@@ -423,7 +425,8 @@ fn outages(seed: u64, preset: Preset) -> Plan {
     if rng.chance(0.4) {
         plan.faults.push(at(from, Fault::Crash { slot, down: None, same_slot }));
     } else {
-        plan.faults.push(Scheduled { at: from, until, fault: Fault::Flap { slot, period: 0 } });
+        let group = (0..plan.slots / 2).map(|next| first_slot + (slot - first_slot + next) % plan.slots);
+        plan.faults.push(Scheduled { at: from, until, fault: Fault::CutOff { slots: group.collect() } });
         let crash = Fault::Crash { slot: first_slot + rng.index(plan.slots), down: Some(SECOND), same_slot: true };
         let crash_at = rng.between(from, until);
         plan.faults.extend(rng.chance(0.25).then_some(at(crash_at, crash)));

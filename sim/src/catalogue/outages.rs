@@ -1,7 +1,7 @@
 //! Edits, restarts and failures in a fleet with a preset and every kind of limit. The judge checks the results.
 //!
-//! Invariant: the plans of `life-outages` never change, because its regression seeds depend on them. Each addition
-//! draws from a stream of its own, or only if it is selected.
+//! Invariant: the plans of `life-outages` and `life-overloads` never change, because their regression seeds depend on
+//! them. Each addition draws from a stream of its own, or only if it is selected.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -21,7 +21,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "whole-limit",
         description: "whole_limit keeps both rules of the guarantees through overload, edits and overlapping faults",
-        default_seeds: 20,
+        default_seeds: 40,
         twice_every: 200,
         draw: |seed| draw(seed, Preset::WholeLimit, Additions::draw(seed)),
         requires: Requires {
@@ -46,6 +46,14 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         draw: |seed| draw(seed, Preset::WholeLimit, Additions::default()),
         requires: Requires::NOTHING,
     },
+    Scenario {
+        name: "life-overloads",
+        description: "whole-limit with cuts of one pod and light use of budgets, for its regression seeds",
+        default_seeds: 1,
+        twice_every: 20,
+        draw: |seed| draw(seed, Preset::WholeLimit, Additions::of_overloads(seed)),
+        requires: Requires::NOTHING,
+    },
 ];
 
 const SOMETIMES: &[(&str, f64)] = &[
@@ -55,6 +63,9 @@ const SOMETIMES: &[(&str, f64)] = &[
     ("a disk was full", 0.05),
     ("a state file was damaged", 0.05),
     ("two pods took over from each other", 0.005),
+    ("several pods were cut off", 0.05),
+    ("a fleet was split in halves", 0.05),
+    ("one link was broken", 0.05),
 ];
 
 const DAY: Micros = 86_400 * SECOND;
@@ -77,10 +88,32 @@ struct Additions {
     adds_preset: bool,
     /// With state directories, disks fill up or files are damaged, and something else fails meanwhile.
     has_disk_faults: bool,
+    /// Replaces the plan's number of pods.
+    pods: Option<usize>,
+    /// Several pods or a site are cut off, or one link breaks.
+    has_wide_cuts: bool,
+    /// Every pod is overloaded just after each edit, and after each restart of all pods.
+    fills_at_once: bool,
+    takes_budgets: bool,
+    has_large_refunds: bool,
 }
 
 impl Additions {
     fn draw(seed: u64) -> Self {
+        let mut rng = Rng::stream(seed, "further additions");
+        let earlier = Self::of_overloads(seed);
+        Self {
+            edit: if rng.chance(0.2) { Some(EditKind::Replaced) } else { earlier.edit },
+            pods: rng.pick(&[None, None, None, Some(4), Some(4), Some(5)]),
+            has_wide_cuts: rng.chance(0.6),
+            fills_at_once: rng.chance(0.5),
+            takes_budgets: true,
+            has_large_refunds: rng.chance(0.5),
+            ..earlier
+        }
+    }
+
+    fn of_overloads(seed: u64) -> Self {
         let mut rng = Rng::stream(seed, "additions");
         Self {
             is_gradual: rng.chance(0.5),
@@ -91,6 +124,7 @@ impl Additions {
             reboots: rng.chance(0.5),
             adds_preset: rng.chance(0.4),
             has_disk_faults: rng.chance(0.6),
+            ..Self::default()
         }
     }
 }
@@ -114,7 +148,7 @@ fn draw(seed: u64, preset: Preset, additions: Additions) -> Plan {
     let additions = Additions { adds_preset: additions.adds_preset && is_whole_limit, ..additions };
 
     let mut rng = Rng::stream(seed, "life-outages");
-    let pods = rng.pick(&[1, 1, 2, 2, 3, 3, 3, 4, 5]);
+    let pods = additions.pods.unwrap_or(rng.pick(&[1, 1, 2, 2, 3, 3, 3, 4, 5]));
     let window_s = rng.pick(&[30, 60, 60]);
     let mut plan = base_plan(seed, &mut rng, pods, window_s);
     plan.quotas = vec![Quota::tokens(120_000).per(Duration::from_secs(window_s))];
@@ -134,6 +168,8 @@ fn draw(seed: u64, preset: Preset, additions: Additions) -> Plan {
         is_gradual: additions.is_gradual,
         has_long_responses: additions.has_long_responses,
         adds_preset: additions.adds_preset,
+        takes_budgets: additions.takes_budgets,
+        has_large_refunds: additions.has_large_refunds,
     };
     if additions.is_gradual {
         // The run starts shortly before a release step.
@@ -222,6 +258,10 @@ impl Draft {
             }
             self.send_traffic();
         }
+        if self.additions.has_wide_cuts && self.running.len() > 2 {
+            self.cut_widely();
+            self.send_traffic();
+        }
         if self.additions.has_disk_faults {
             self.fail_disks();
             self.send_traffic();
@@ -281,9 +321,22 @@ impl Draft {
                     self.push(Outage::Reload(slot));
                     self.wait(0, 3);
                 }
+                self.fill_at_once();
             }
-            1 => self.roll_out(),
+            1 => {
+                self.roll_out();
+                self.fill_at_once();
+            }
             _ => self.restart_all(Action::Stop),
+        }
+    }
+
+    /// Overloads the pods now, and again when they must have recovered.
+    fn fill_at_once(&mut self) {
+        if self.additions.fills_at_once {
+            self.push(Outage::Overload);
+            self.push(Outage::AwaitCalm);
+            self.push(Outage::Overload);
         }
     }
 
@@ -292,7 +345,7 @@ impl Draft {
         let lasts = self.rng.between(SECOND, 35 * SECOND);
         let has_peers = self.running.len() > 1;
         if self.additions.overloads && has_peers && self.rng.chance(0.4) {
-            return self.cut_under_overload(slot);
+            return self.cut_under_overload(Outage::Cut { slot });
         }
 
         match self.rng.below(8) {
@@ -361,10 +414,34 @@ impl Draft {
         self.wait(6, 8);
     }
 
-    fn cut_under_overload(&mut self, slot: usize) {
-        self.push(Outage::Cut { slot });
+    /// Breaks one link, or cuts off a site or half of the pods, rounded down.
+    fn cut_widely(&mut self) {
+        let mut pods = self.running.clone();
+        pods.rotate_left(self.rng.index(self.running.len()));
+        let bits = |slots: Vec<usize>| slots.iter().map(|slot| 1 << slot).sum();
+
+        let outage = if pods.len() == 3 || self.rng.chance(0.25) {
+            Outage::BreakLink { slots: [pods[0], pods[1]] }
+        } else {
+            Outage::CutGroup { slots: bits(pods[..pods.len() / 2].to_vec()) }
+        };
+
+        // A rollout replaces each pod in its own site, and uses the next address numbers.
+        let is_site = self.of_slot.contains(&1) && self.rng.chance(0.6);
+        let site = Vec::from_iter((0..self.of_slot.len()).filter(|slot| self.of_slot[*slot] == 1));
+        let replacements = self.running.iter().zip(self.of_slot.len()..).filter(|(old, _)| site.contains(old));
+        let site = site.iter().copied().chain(replacements.map(|(_, new)| new)).collect();
+
+        self.cut_under_overload(if is_site { Outage::CutGroup { slots: bits(site) } } else { outage });
+    }
+
+    fn cut_under_overload(&mut self, outage: Outage) {
+        self.push(outage);
         self.wait(0, 12);
-        self.overlap();
+        // A broken link becomes a cut if the third pod ends.
+        if !matches!(outage, Outage::BreakLink { .. }) {
+            self.overlap();
+        }
         for _ in 0..self.rng.between(0, 2) {
             self.push(Outage::Overload);
             self.wait(3, 29);
@@ -440,6 +517,7 @@ impl Draft {
             self.push(Outage::Reboot);
         }
         self.start_all();
+        self.fill_at_once();
     }
 
     /// Replaces each pod. Some rollouts pause for long enough that the fleet must serve in between.
@@ -471,14 +549,18 @@ impl Draft {
 mod tests {
     use super::*;
 
-    #[test]
-    fn regression_seeds_keep_their_plans() {
+    fn hash_of_plans(name: &str) -> u64 {
+        let scenario = SCENARIOS.iter().find(|scenario| scenario.name == name).expect("it is listed above");
         let entries = crate::corpus::entries().expect("seeds.toml is valid");
-        let seeds = entries.iter().filter(|entry| entry.scenario == "life-outages").map(|entry| entry.seed);
-        let plans = seeds.map(|seed| draw(seed, Preset::WholeLimit, Additions::default()));
+        let plans = entries.iter().filter(|entry| entry.scenario == name).map(|entry| scenario.plan(entry.seed));
 
         let text = String::from_iter(plans.map(|plan| format!("{:?}", plan.life.expect("it has actions").actions)));
-        let hash = text.bytes().fold(0, |hash, byte| crate::rng::mix(hash ^ u64::from(byte)));
-        assert_eq!(hash, 5_361_898_807_941_836_128);
+        text.bytes().fold(0, |hash, byte| crate::rng::mix(hash ^ u64::from(byte)))
+    }
+
+    #[test]
+    fn regression_seeds_keep_their_plans() {
+        assert_eq!(hash_of_plans("life-outages"), 5_361_898_807_941_836_128);
+        assert_eq!(hash_of_plans("life-overloads"), 0);
     }
 }

@@ -36,9 +36,10 @@ impl World {
                 }
                 self.measure_partition();
             }
-            Fault::Flap { slot, period } => {
-                self.links.flaps.push((slot, period));
-                self.record_web_cut(slot, scheduled.until);
+            Fault::Flap { slot, period } => self.links.flaps.push((slot, period)),
+            Fault::CutOff { slots } => {
+                self.links.cut_off.clone_from(&slots);
+                self.record_web_cut(slots, scheduled.until);
             }
             Fault::Slow { slot, by } => self.links.slow.push((slot, by)),
             Fault::Pause { slot } => self.pause(slot, true),
@@ -131,6 +132,7 @@ impl World {
                 remove(&mut self.links.splits, &(ways, salt));
             }
             Fault::Flap { slot, period } => remove(&mut self.links.flaps, &(slot, period)),
+            Fault::CutOff { .. } => self.links.cut_off.clear(),
             Fault::Slow { slot, by } => remove(&mut self.links.slow, &(slot, by)),
             Fault::Pause { slot } => self.pause(slot, false),
             Fault::StaleDirectory(_) => self.registry.stale = 0,

@@ -5,6 +5,8 @@ use std::ops::Range;
 /// Microseconds since the Unix epoch.
 pub(super) type Time = u64;
 
+pub(super) const MINUTE: Time = 60_000_000;
+
 /// The settings of a fleet, and the actions and faults of its run.
 #[derive(Debug, Default)]
 pub(crate) struct Fleet {
@@ -20,8 +22,11 @@ pub(crate) struct Fleet {
     pub(crate) skew: Time,
     /// For how long an event may cause rejections. It is 10 s at the default gossip interval.
     pub(crate) recovery: Time,
+    /// How long a new pod waits for a silent one.
+    pub(crate) patience: Time,
     pub(crate) pods: Vec<Pod>,
     pub(crate) cuts: Vec<Cut>,
+    pub(crate) broken_links: Vec<BrokenLink>,
     /// When a pod was reloaded or told to stop.
     pub(crate) actions: Vec<Time>,
 }
@@ -30,7 +35,10 @@ pub(crate) struct Fleet {
 #[derive(Clone, Debug)]
 pub(crate) struct Pod {
     pub(crate) address: usize,
+    pub(crate) site: usize,
     pub(crate) runs: Range<Time>,
+    /// When it failed its readiness probe, before it was told to stop.
+    pub(crate) unready: Vec<Range<Time>>,
     pub(crate) has_crashed: bool,
     pub(crate) file: File,
 }
@@ -51,6 +59,13 @@ pub(crate) enum File {
 #[derive(Clone, Debug)]
 pub(crate) struct Cut {
     pub(crate) addresses: Vec<usize>,
+    pub(crate) lasts: Range<Time>,
+}
+
+/// A time in which two addresses could not reach each other, although both reached all others.
+#[derive(Clone, Debug)]
+pub(crate) struct BrokenLink {
+    pub(crate) addresses: [usize; 2],
     pub(crate) lasts: Range<Time>,
 }
 
@@ -114,6 +129,11 @@ impl Limit {
             Shape::Window { length, .. } | Shape::Bucket { length, .. } => length,
             Shape::InFlight => 0,
         }
+    }
+
+    /// Returns whether it is a budget, or a caller's limit whose window is longer than a minute.
+    pub(super) fn is_callers_long_window(&self) -> bool {
+        self.is_callers && self.length() > MINUTE
     }
 
     /// Returns the amounts that may apply at some time from `from` to `until`.

@@ -1,4 +1,5 @@
-//! The two rules of docs/guarantees.md: how much the upstream may count, and when a request that fits must be served.
+//! The rules of docs/guarantees.md: how much the upstream may count, when a request that fits must be served, and when a
+//! pod must be ready.
 //!
 //! Invariant: the inputs are the config, the operator's actions, the faults and the clients' results. The only inputs
 //! from the product are `Limit::held` and `held_ahead`. A commit that loosens a rule must change that page too.
@@ -7,12 +8,11 @@ mod input;
 
 use std::ops::Range;
 
-use self::input::Time;
-pub(crate) use self::input::{Cut, File, Fleet, Limit, Pod, Request, Shape};
+pub(crate) use self::input::{BrokenLink, Cut, File, Fleet, Limit, Pod, Request, Shape};
+use self::input::{MINUTE, Time};
 
 /// For this long after a cut has ended, its doubled quota may still be spent.
 const RETURN: Time = 5_000_000;
-const MINUTE: Time = 60_000_000;
 
 #[derive(Debug)]
 pub(crate) struct Violation {
@@ -48,6 +48,27 @@ impl Fleet {
         self.cuts.iter().any(|cut| cut.lasts.contains(&at) && cut.addresses.contains(&self.pods[pod].address))
     }
 
+    /// Returns whether two pods can exchange messages directly.
+    fn can_reach(&self, one: usize, other: usize, at: Time) -> bool {
+        let ends = [self.pods[one].address, self.pods[other].address];
+        let is_between = |link: &BrokenLink| link.addresses.iter().all(|address| ends.contains(address));
+        let is_broken = self.broken_links.iter().any(|link| link.lasts.contains(&at) && is_between(link));
+
+        !is_broken && self.is_cut_off(one, at) == self.is_cut_off(other, at)
+    }
+
+    /// Returns whether the cut-off pods can take over the whole limit: they are one of two pods, or most of a site.
+    fn is_second_fleet(&self, cut: &Cut) -> bool {
+        let has_site_majority = |at: Time, site: usize| {
+            let of_site = Vec::from_iter(self.running(at).filter(|pod| self.pods[*pod].site == site));
+            2 * of_site.iter().filter(|pod| self.is_cut_off(**pod, at)).count() > of_site.len()
+        };
+        let mut times = self.events().into_iter().filter(|at| cut.lasts.contains(at));
+        let has_site = self.has_sites && times.any(|at| self.pods.iter().any(|pod| has_site_majority(at, pod.site)));
+
+        has_site || self.running(cut.lasts.start).count() <= 2
+    }
+
     /// Returns whether a pod has ended in a way that some pod may not have noticed.
     fn is_lost(&self, pod: &Pod) -> bool {
         pod.has_crashed || self.cuts.iter().any(|cut| cut.lasts.contains(&pod.runs.end))
@@ -67,12 +88,22 @@ impl Fleet {
     fn finds_usage(&self, pod: usize, until: Time) -> bool {
         let runs = &self.pods[pod].runs;
         let knows = |other: usize| {
-            self.pods[other].runs.start + self.recovery < runs.start || self.first_file(other) == Some(File::Whole)
+            self.pods[other].runs.start + self.recovery < runs.start
+                || (self.has_state && self.first_file(other) == Some(File::Whole))
         };
         let meets = |other: usize, at: Time| other != pod && self.is_cut_off(other, at) == self.is_cut_off(pod, at);
 
         let mut times = self.events().into_iter().filter(|at| runs.contains(at) && *at <= until);
         times.any(|at| self.running(at).any(|other| meets(other, at) && knows(other)))
+    }
+
+    /// Returns whether a pod starts during a cut, and meets no pod that knows the usage before that cut ends.
+    fn is_uninformed(&self, pod: usize, cut: &Cut) -> bool {
+        cut.lasts.contains(&self.pods[pod].runs.start) && !self.finds_usage(pod, cut.lasts.end - 1)
+    }
+
+    fn has_uninformed_pod(&self, cut: &Cut) -> bool {
+        (0..self.pods.len()).any(|pod| self.is_uninformed(pod, cut))
     }
 
     /// Returns whether the long windows that run at `start` may be closed at `now`, because their usage is lost.
@@ -84,6 +115,7 @@ impl Fleet {
 
     fn events(&self) -> Vec<Time> {
         let periods = self.pods.iter().map(|pod| &pod.runs).chain(self.cuts.iter().map(|cut| &cut.lasts));
+        let periods = periods.chain(self.broken_links.iter().map(|link| &link.lasts));
         let mut events = Vec::from_iter(periods.flat_map(|it| [it.start, it.end]).chain(self.actions.clone()));
         events.sort_unstable();
         events.dedup();
@@ -139,13 +171,10 @@ impl Fleet {
     /// Returns until when the quota that a cut has doubled may be spent. A refill that both sides got lasts a window.
     fn doubled_until(&self, limit: &Limit, cut: &Cut) -> Time {
         let returned = cut.lasts.end + RETURN + self.skew;
-        let has_new_pod = self.pods.iter().any(|pod| cut.lasts.contains(&pod.runs.start));
-        match limit.shape {
-            Shape::Bucket { length, slice, .. } if has_new_pod || cut.lasts.start / slice != returned / slice => {
-                returned + length
-            }
-            _ => returned,
-        }
+        let Shape::Bucket { length, slice, .. } = limit.shape else { return returned };
+
+        let has_refill = cut.lasts.start / slice != returned / slice || self.has_uninformed_pod(cut);
+        if has_refill { returned + length } else { returned }
     }
 
     /// Returns how much a cut may have doubled of the quota of a span, of which `allowed` has been released.
@@ -154,14 +183,13 @@ impl Fleet {
         let until = self.doubled_until(limit, cut).max(cut.lasts.end + self.recovery);
         let overlaps = cut.lasts.start <= span.end && span.start < until;
         if limit.is_callers {
-            return if overlaps { allowed } else { 0.0 };
+            return if overlaps && !limit.is_callers_long_window() { allowed } else { 0.0 };
         }
 
         // A window that is divided while a pod is down has larger shares.
-        let is_pair = self.running(cut.lasts.start).count() <= 2 || self.has_sites;
         let ends = self.pods.iter().map(|pod| pod.runs.end).filter(|end| cut.lasts.contains(end));
         let fewest = ends.chain([cut.lasts.start]).map(|at| self.running(at).count()).min().unwrap_or(0);
-        let share = if is_pair { 1.0 } else { cut.addresses.len() as f64 / fewest.max(1) as f64 };
+        let share = if self.is_second_fleet(cut) { 1.0 } else { cut.addresses.len() as f64 / fewest.max(1) as f64 };
 
         let amount = limit.amounts(cut.lasts.start, span.end).fold(0.0, f64::max);
         let released = amount * limit.released(span.start, span.end);
@@ -174,11 +202,15 @@ impl Fleet {
         let held_ahead = if is_next { limit.held_ahead[index] as f64 } else { 0.0 };
         let owned = held.max(held_ahead).max(share * released);
 
-        // A share is not taken back if the usage is unknown: to a pod that starts during the cut, or because pods
-        // without the preset have run in the window.
-        let has_new_pod = self.pods.iter().any(|pod| cut.lasts.contains(&pod.runs.start));
-        if has_new_pod || self.whole_limit_from > Some(span.start) {
-            return if overlaps { owned + (usage.before - allowed).max(0.0) } else { 0.0 };
+        // A surplus may not show if pods without the preset have run in the window, because its usage is unknown.
+        let above_lowered_limit = (usage.before - allowed).max(0.0);
+        if self.whole_limit_from > Some(span.start) {
+            return if overlaps { owned + above_lowered_limit } else { 0.0 };
+        }
+
+        // A pod that does not know the usage takes its share even if nothing is left.
+        if usage.served > 0.0 && self.has_uninformed_pod(cut) {
+            return owned.min(usage.served) + above_lowered_limit;
         }
         let left = if limit.shape == Shape::InFlight { released } else { released - usage.before };
         owned.min(left).min(usage.served).max(0.0)
@@ -211,6 +243,15 @@ impl Fleet {
             covering.map(|it| it.since).min().unwrap_or(Time::MAX)
         }));
 
+        // For each cut, the time in which each pod's usage counts as served.
+        let served_during = Vec::from_iter(cuts.iter().map(|cut| {
+            let until = self.doubled_until(limit, cut);
+            Vec::from_iter((0..self.pods.len()).map(|pod| {
+                let is_apart = cut.addresses.contains(&self.pods[pod].address) || self.is_uninformed(pod, cut);
+                if is_apart { cut.lasts.start - limit.report_time..until } else { cut.lasts.end..until }
+            }))
+        }));
+
         for (index, last) in served.iter().enumerate() {
             let mut used = 0.0;
             let mut around = vec![AroundCut::default(); cuts.len()];
@@ -229,11 +270,9 @@ impl Fleet {
 
                 let counted = request.used.unwrap_or(0).min(request.reserved) as f64;
                 used += counted;
-                for (cut, usage) in cuts.iter().zip(&mut around) {
+                for ((cut, usage), served_during) in cuts.iter().zip(&mut around).zip(&served_during) {
                     let began = cut.lasts.start - limit.report_time;
-                    let is_cut_off = cut.addresses.contains(&self.pods[request.pod].address);
-                    let from = if is_cut_off { began } else { cut.lasts.end };
-                    if (from..self.doubled_until(limit, cut)).contains(&request.decided) {
+                    if served_during[request.pod].contains(&request.decided) {
                         usage.served += counted;
                         usage.unreported += if request.decided < cut.lasts.start { counted } else { 0.0 };
                     } else if request.decided < began {
@@ -285,11 +324,12 @@ impl Fleet {
         };
         let missing = Vec::from_iter((0..self.pods.len()).filter_map(missing_since));
         let members = self.running(now).count() + missing.len();
-        let is_reachable = |pod: &usize| self.is_cut_off(*pod, now) == self.is_cut_off(request.pod, now);
+        let is_reachable = |pod: &usize| self.can_reach(*pod, request.pod, now);
         let reachable = self.running(now).filter(is_reachable).count();
 
         // A pod that started after the first loss has never reached all others, and may own nothing.
-        let cut_starts = self.cuts.iter().filter(|cut| cut.lasts.contains(&now)).map(|cut| cut.lasts.start);
+        let periods = self.cuts.iter().map(|cut| &cut.lasts).chain(self.broken_links.iter().map(|link| &link.lasts));
+        let cut_starts = periods.filter(|lasts| lasts.contains(&now)).map(|lasts| lasts.start);
         let first_loss = missing.into_iter().chain(cut_starts).min().unwrap_or(Time::MAX);
         let has_met_all = |pod: &usize| self.pods[*pod].runs.start + limit.report_time < first_loss;
         let owners = self.running(now).filter(is_reachable).filter(has_met_all).count();
@@ -300,16 +340,20 @@ impl Fleet {
         }
 
         let has_lenders = !limit.replacing.contains(&self.pods[request.pod].runs.start) || now >= limit.replacing.end;
-        let may_take_over = 2 * reachable > members || (members == 2 && owners == 1);
+        // The pod behind a broken link keeps its quota, because the others still hear it. A caller's minute moves
+        // through one pod, which can be at either end.
+        let address = self.pods[request.pod].address;
+        let is_affected = |link: &BrokenLink| link.addresses.contains(&address) || limit.is_callers;
+        let lacks_link = self.broken_links.iter().any(|link| link.lasts.contains(&now) && is_affected(link));
+        let may_take_over = !lacks_link && (2 * reachable > members || (members == 2 && owners == 1));
         if may_take_over && has_lenders && self.whole_limit_from.is_some_and(|from| from <= start) {
-            let is_kept = limit.is_callers && limit.length() > MINUTE;
-            return Some(if is_kept { owners as f64 / members as f64 } else { 1.0 });
+            return Some(if limit.is_callers_long_window() { owners as f64 / members as f64 } else { 1.0 });
         }
 
         // Without a takeover, only the shares of windows that began in calm can be counted on.
         let owned = match members - owners {
             // Two pods hold a caller's limit.
-            absent if limit.is_callers => 1.0 - absent as f64 / 2.0,
+            absent if limit.is_callers => 1.0 - absent.max(lacks_link.into()) as f64 / 2.0,
             _ => owners as f64 / members as f64,
         };
         let began = start.min(request.sent - limit.other_window);
@@ -323,6 +367,16 @@ impl Fleet {
             Shape::Window { length, .. } => sent - sent % length,
             _ => sent - limit.length(),
         }
+    }
+
+    /// Returns whether the pod of `request` can have heard that the response to `earlier` has ended.
+    fn has_heard_of_end(&self, limit: &Limit, earlier: &Request, request: &Request) -> bool {
+        let pod = &self.pods[earlier.pod];
+        let reported = earlier.ended + limit.report_time;
+        let cut = self.cuts.iter().find(|cut| cut.lasts.start <= reported && earlier.ended < cut.lasts.end);
+        let reported = cut.map_or(reported, |cut| cut.lasts.end + self.recovery);
+
+        reported <= request.sent && reported < pod.runs.end
     }
 
     /// Rule 2: a request that fits into 90% of its promised part, or 70% with classes, is served at its second try.
@@ -347,12 +401,35 @@ impl Fleet {
             if earlier > 0 && refill == 0.0 {
                 break;
             }
-            used += other.reserved.max(other.used.unwrap_or(0)) as f64;
+            used += match other.used {
+                Some(usage) if self.has_heard_of_end(limit, other, request) => usage,
+                usage => other.reserved.max(usage.unwrap_or(0)),
+            } as f64;
             if used > usable * (released + refill * earlier as f64) {
                 return Ok(());
             }
         }
         let text = format!("{used} fit into {part:.2} of {amount}, but {request:?} was rejected");
         Err(Violation { at: request.decided, rule: "a request that fits is served", text })
+    }
+
+    /// By default, a new pod is ready after `patience` and the recovery time. After that, it is never unready for longer
+    /// than the recovery time. A pod that starts during a cut and reaches no other may wait for the cut to end.
+    pub(crate) fn check_readiness(&self) -> Result<(), Violation> {
+        for (number, pod) in self.pods.iter().enumerate() {
+            let start = pod.runs.start;
+            let is_alone = !self.running(start).any(|other| other != number && self.can_reach(number, other, start));
+            let cut = self.cuts.iter().find(|cut| is_alone && cut.lasts.contains(&start));
+            let joined = (start + self.patience).max(cut.map_or(0, |cut| cut.lasts.end));
+
+            for unready in &pod.unready {
+                let due = self.recovery + if unready.start == start { joined } else { unready.start };
+                if unready.end > due {
+                    let text = format!("pod {number} was unready for {} ms", (unready.end - unready.start) / 1_000);
+                    return Err(Violation { at: due, rule: "a pod is ready", text });
+                }
+            }
+        }
+        Ok(())
     }
 }

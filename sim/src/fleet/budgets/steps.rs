@@ -33,7 +33,8 @@ impl World {
 
     /// Restores the usage log at a new process's address, and defines the limit on its limiter.
     pub(in crate::fleet) fn budget_load(&mut self, slot: usize, limiter: &Limiter) -> BudgetLoad {
-        if self.plan.persists_state && self.plan.budgets.is_some() {
+        let has_budgets = self.plan.budgets.is_some() || self.plan.outages().is_some_and(|it| it.takes_budgets);
+        if self.plan.persists_state && has_budgets {
             limiter.with_ledger(|ledger, now| self.budget.logs.entry(slot).or_default().open(ledger, now));
         }
         BudgetLoad { callers: self.define_budget(limiter), ..BudgetLoad::default() }

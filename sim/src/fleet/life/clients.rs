@@ -18,6 +18,10 @@ impl World {
         let Some(life) = self.plan.life.as_ref().filter(|_| self.life.has_traffic) else { return };
         let pause = self.life.rng.below(2 * life.pause);
         self.life_step_after(pause, Step::Arrive);
+        if self.plan.outages().is_some() {
+            self.record_readiness();
+        }
+
         let limit = match self.life.rng.below(3) {
             0 => Limit::CallerRate,
             1 => self.life.rng.pick(&Limit::OF_CALLERS),
@@ -91,7 +95,12 @@ impl World {
     /// Polls the requests whose wakers have fired.
     pub(in crate::fleet) fn serve_life_requests(&mut self, replica: usize) {
         self.fire_team_timers(replica);
-        while let Some(woken) = self.life_load(replica).map(|load| load.woken.take()).filter(|it| !it.is_empty()) {
+        while self.plan.life.is_some() {
+            self.write_usage_log(replica, 0);
+            let woken = self.life_load(replica).map(|load| load.woken.take()).unwrap_or_default();
+            if woken.is_empty() {
+                return;
+            }
             woken.into_iter().for_each(|number| self.poll_decision(replica, number));
         }
     }
@@ -146,7 +155,7 @@ impl World {
     pub(super) fn end_response(&mut self, replica: usize, number: u64) {
         self.set_clock(replica);
         if let Some((call, finish)) = self.life_load(replica).and_then(|load| load.running.remove(&number)) {
-            finish(call.used());
+            finish(self.settled_amount(call));
             self.flush(replica);
         }
     }

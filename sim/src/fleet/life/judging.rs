@@ -9,7 +9,7 @@ use quotum::ledger::Directory;
 use quotum::{Preset, Timestamp};
 
 use super::limits::GENEROUS_WINDOW;
-use super::record::Cut;
+use super::record::{BrokenLink, Cut};
 use super::{Call, Limit};
 use crate::Micros;
 use crate::fleet::world::World;
@@ -33,24 +33,43 @@ impl World {
     pub(super) fn last_event(&self) -> Micros {
         let record = &self.life.record;
         let starts_and_ends = self.replicas.iter().map(|replica| replica.died.unwrap_or(replica.born));
-        let cuts = record.cuts.iter().flat_map(|cut| [cut.lasts.start, cut.lasts.end]);
+        let periods =
+            record.cuts.iter().map(|cut| &cut.lasts).chain(record.broken_links.iter().map(|link| &link.lasts));
+        let cuts = periods.flat_map(|lasts| [lasts.start, lasts.end]);
         let events = starts_and_ends.chain(cuts).chain(record.actions.iter().copied());
 
         events.filter(|at| *at <= self.at).max().unwrap_or(0)
     }
 
-    pub(super) fn record_cut(&mut self, slot: usize, until: Micros) {
+    pub(super) fn record_cut(&mut self, slots: Vec<usize>, until: Micros) {
         let mut held = BTreeMap::new();
         let mut held_ahead = BTreeMap::new();
-        if let Some(replica) = self.at_slot(slot) {
+        for replica in Vec::from_iter(slots.iter().filter_map(|slot| self.at_slot(*slot))) {
             self.set_clock(replica);
             let limits = Limit::of_deployments(&self.plan);
-            let load = self.life_load(replica);
-            held.extend(load.iter().flat_map(|load| limits.iter().map(|limit| (*limit, load.spendable(*limit)))));
-            held_ahead
-                .extend(load.iter().flat_map(|load| limits.iter().map(|limit| (*limit, load.held_ahead(*limit)))));
+            let Some(load) = self.life_load(replica) else { continue };
+            for &limit in limits {
+                *held.entry(limit).or_default() += load.spendable(limit);
+                *held_ahead.entry(limit).or_default() += load.held_ahead(limit);
+            }
         }
-        self.life.record.cuts.push(Cut { slot, lasts: self.at..until, held, held_ahead });
+        self.life.record.cuts.push(Cut { slots, lasts: self.at..until, held, held_ahead });
+    }
+
+    /// Probes every pod as a load balancer does. A pod counts as unready from its start or its previous probe.
+    pub(super) fn record_readiness(&mut self) {
+        let probed = std::mem::replace(&mut self.life.record.probed, self.at);
+        for replica in self.serving_pods() {
+            if self.paused_until(replica).is_some() || self.is_pod_ready(replica) {
+                continue;
+            }
+
+            let periods = self.life.record.unready.entry(replica).or_default();
+            match periods.last_mut() {
+                Some(period) if period.end == probed => period.end = self.at,
+                _ => periods.push(probed.max(self.replicas[replica].born)..self.at),
+            }
+        }
     }
 
     /// Returns whether a limit that a reload has added may still be waiting for the windows that it replaces.
@@ -95,6 +114,9 @@ impl World {
             let found = self.oracle.judge(&fleet, &judged);
             violations.extend(found.map(|found| (format!("{limit:?} {caller}"), found)));
         }
+        if fleet.whole_limit_from.is_some() {
+            violations.extend(fleet.check_readiness().err().map(|found| ("readiness".to_owned(), found)));
+        }
         if self.oracle.figures.judged_rejections > 0 {
             self.reach("a limit was used up");
         }
@@ -118,11 +140,18 @@ impl World {
         let period = |from, until| self.since_epoch(from)..self.since_epoch(until);
         let pods = self.replicas.iter().enumerate().map(|(number, replica)| judge::Pod {
             address: replica.slot,
+            site: self.plan.losses.sites.as_ref().map_or(0, |sites| sites.of_slot[replica.slot]),
             runs: period(replica.born, replica.died.unwrap_or(self.at + 1)),
+            unready: record.unready.get(&number).into_iter().flatten().map(|it| period(it.start, it.end)).collect(),
             has_crashed: record.crashed.contains(&number),
             file: self.judged_file(number),
         });
-        let cut = |cut: &Cut| judge::Cut { addresses: vec![cut.slot], lasts: period(cut.lasts.start, cut.lasts.end) };
+        let cut =
+            |cut: &Cut| judge::Cut { addresses: cut.slots.clone(), lasts: period(cut.lasts.start, cut.lasts.end) };
+        let link = |link: &BrokenLink| judge::BrokenLink {
+            addresses: link.slots,
+            lasts: period(link.lasts.start, link.lasts.end),
+        };
 
         let without_preset = self.replicas.iter().filter(|replica| Some(replica.born) < record.preset_added);
         let preset_from = without_preset.filter_map(|replica| replica.died).max().map_or(0, |at| self.since_epoch(at));
@@ -135,8 +164,10 @@ impl World {
             listed_for: self.plan.delisted_after,
             skew: self.clock_skew(),
             recovery: outage_time(self.gossip_interval()),
+            patience: self.plan.settings.patience.as_micros() as Micros,
             pods: pods.collect(),
             cuts: record.cuts.iter().map(cut).collect(),
+            broken_links: record.broken_links.iter().map(link).collect(),
             actions: record.actions.iter().map(|at| self.since_epoch(*at)).collect(),
         }
     }

@@ -17,7 +17,8 @@ impl World {
     /// Returns the limits that clients take parts of: the deployments' rate limits, and those of some callers.
     fn taken_limits(&self) -> Vec<Limit> {
         let limits = Limit::of_deployments(&self.plan).iter().filter(|limit| !limit.has_slots());
-        limits.copied().chain([Limit::CallerRate; CALLERS as usize / 2]).collect()
+        let budgets: &[Limit] = if self.outages().takes_budgets { &[Limit::CallerDay, Limit::Budget] } else { &[] };
+        limits.chain(&[Limit::CallerRate; CALLERS as usize / 2]).chain(budgets).copied().collect()
     }
 
     /// Starts one client for each limit that has none.
@@ -34,7 +35,7 @@ impl World {
     /// Starts a client for each limit at every pod.
     pub(super) fn overload(&mut self) {
         for (index, limit) in self.taken_limits().into_iter().enumerate() {
-            let caller = if limit == Limit::CallerRate { (index as u64 % CALLERS) as u8 } else { 0 };
+            let caller = if Limit::OF_CALLERS.contains(&limit) { (index as u64 % CALLERS) as u8 } else { 0 };
             for replica in self.serving_pods() {
                 let call = Call { replica, caller, ..self.draw_call(limit) };
                 if self.can_send(call) {
@@ -59,7 +60,8 @@ impl World {
             return call;
         }
         let most = if self.plan.preset == Some(Preset::NeverExceed) { 100 } else { 200 };
-        Call { used_percent: self.life.rng.pick(&[50, 100, 100, most]), ..call }
+        let least = if self.outages().has_large_refunds { 10 } else { 100 };
+        Call { used_percent: self.life.rng.pick(&[50, least, 100, most]), ..call }
     }
 
     pub(super) fn take_slots(&mut self) {

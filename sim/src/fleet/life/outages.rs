@@ -3,7 +3,7 @@
 use quotum::ledger::{Learned, LimitId};
 use quotum::{Limiter, Unit};
 
-use super::record::FullDisk;
+use super::record::{BrokenLink, FullDisk};
 use super::{Limit, SickPod};
 use crate::fleet::DEPLOYMENT;
 use crate::fleet::world::World;
@@ -48,17 +48,23 @@ impl World {
             Outage::Stall { slot, lasts } => {
                 let Some(replica) = self.at_slot(slot) else { return };
                 let until = self.at + lasts;
-                self.record_cut(slot, until);
+                self.record_cut(vec![slot], until);
                 self.life.sick = Some(SickPod { replica, sickness: Sickness::Pause, since: self.at, until });
             }
             Outage::Cut { slot } => {
-                self.links.flaps.push((slot, 0));
-                self.record_cut(slot, self.plan.end);
+                self.cut_off(vec![slot]);
                 self.plant_at_cut(slot);
+            }
+            Outage::CutGroup { slots } => self.cut_off(Vec::from_iter((0..128).filter(|slot| slots >> slot & 1 == 1))),
+            Outage::BreakLink { slots: [one, other] } => {
+                self.links.one_way.extend([(one, other), (other, one)]);
+                self.life.record.broken_links.push(BrokenLink { slots: [one, other], lasts: self.at..self.plan.end });
+                self.reach("one link was broken");
             }
             Outage::Heal => {
                 self.life.record.end_cut(self.at);
-                self.links.flaps.clear();
+                self.links.cut_off.clear();
+                self.links.one_way.clear();
             }
             Outage::Edit => {
                 for slot in 0..self.slots.len() {
@@ -90,6 +96,17 @@ impl World {
             }
             Outage::AwaitExits | Outage::AwaitCalm => {}
         }
+    }
+
+    fn cut_off(&mut self, slots: Vec<usize>) {
+        let pods = slots.iter().filter_map(|slot| self.at_slot(*slot)).count();
+        if pods > 1 {
+            let is_half = 2 * pods == self.by_addr.len();
+            self.reach(if is_half { "a fleet was split in halves" } else { "several pods were cut off" });
+        }
+
+        self.links.cut_off.clone_from(&slots);
+        self.record_cut(slots, self.plan.end);
     }
 
     fn start_with_latest_limits(&mut self, slot: usize) {

@@ -1,4 +1,4 @@
-//! Planted bugs that exceed one term of the judge's first rule by a tenth, in the daily limit.
+//! Planted bugs for the judge. Most exceed one term of its first rule by a tenth, in the daily limit.
 
 use super::{Call, Limit, PlantedExcess};
 use crate::canary::Canary;
@@ -18,14 +18,34 @@ impl World {
         }
     }
 
+    /// Returns the usage that a pod is told when a response ends.
+    pub(super) fn settled_amount(&self, call: Call) -> u64 {
+        if self.options.canary == Some(Canary::RefundDropped) { call.used().max(call.cost) } else { call.used() }
+    }
+
+    /// Returns whether a budget has room if only the usage on the request's side of a cut counts.
+    fn fits_own_side(&self, call: Call) -> bool {
+        let is_cut_off = |pod: usize| self.links.cut_off.contains(&self.replicas[pod].slot);
+        let Some(cut) = self.life.record.cuts.last().filter(|_| !self.links.cut_off.is_empty()) else { return false };
+
+        let requests = self.life.record.requests.get(&(call.limit, call.caller)).into_iter().flatten();
+        let began = self.since_epoch(cut.lasts.start);
+        let known = requests.filter(|it| it.decided < began || is_cut_off(it.pod) == is_cut_off(call.replica));
+        known.filter_map(|request| request.used).sum::<u64>() + call.cost <= call.limit.amount(&self.plan)
+    }
+
     pub(super) fn admits_planted_excess(&mut self, call: Call) -> bool {
+        if self.options.canary == Some(Canary::BudgetSpentOnBothSides) {
+            return call.limit == Limit::Budget && self.fits_own_side(call);
+        }
+
         let excess = &mut self.life.planted_excess;
         if self.options.canary == Some(Canary::ExcessOfAllowed) {
             excess.granted = Limit::Day.amount(&self.plan) / 10;
         }
 
         let slot = self.replicas[call.replica].slot;
-        let may_spend = excess.slot.is_none_or(|only| only == slot && !self.links.flaps.is_empty());
+        let may_spend = excess.slot.is_none_or(|only| only == slot && !self.links.cut_off.is_empty());
         let is_admitted = call.limit == Limit::Day && may_spend && excess.spent + call.cost <= excess.granted;
         if is_admitted {
             excess.spent += call.cost;

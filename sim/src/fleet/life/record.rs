@@ -13,6 +13,11 @@ pub(super) struct Record {
     /// By limit and caller.
     pub(super) requests: BTreeMap<(Limit, u8), Vec<Request>>,
     pub(super) cuts: Vec<Cut>,
+    pub(super) broken_links: Vec<BrokenLink>,
+    /// When each pod has failed its readiness probe.
+    pub(super) unready: BTreeMap<usize, Vec<Range<Micros>>>,
+    /// The time of the latest probes.
+    pub(super) probed: Micros,
     pub(super) crashed: BTreeSet<usize>,
     pub(super) full_disks: Vec<FullDisk>,
     /// The pods whose state files have lost records after their end.
@@ -30,10 +35,16 @@ pub(super) struct Record {
 
 #[derive(Debug)]
 pub(super) struct Cut {
-    pub(super) slot: usize,
+    pub(super) slots: Vec<usize>,
     pub(super) lasts: Range<Micros>,
     pub(super) held: BTreeMap<Limit, u64>,
     pub(super) held_ahead: BTreeMap<Limit, u64>,
+}
+
+#[derive(Debug)]
+pub(super) struct BrokenLink {
+    pub(super) slots: [usize; 2],
+    pub(super) lasts: Range<Micros>,
 }
 
 #[derive(Debug)]
@@ -50,8 +61,9 @@ impl Record {
     }
 
     pub(super) fn end_cut(&mut self, at: Micros) {
-        if let Some(cut) = self.cuts.last_mut() {
-            cut.lasts.end = cut.lasts.end.min(at);
+        let links = self.broken_links.iter_mut().map(|link| &mut link.lasts);
+        for lasts in self.cuts.iter_mut().map(|cut| &mut cut.lasts).chain(links) {
+            lasts.end = lasts.end.min(at);
         }
     }
 

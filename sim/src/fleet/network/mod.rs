@@ -44,6 +44,8 @@ pub(super) struct Links {
     pub(super) one_way: Vec<(usize, usize)>,
     pub(super) splits: Vec<(usize, u64)>,
     pub(super) flaps: Vec<(usize, Micros)>,
+    /// The address numbers that can reach only each other.
+    pub(super) cut_off: Vec<usize>,
     pub(super) slow: Vec<(usize, Micros)>,
     /// Earlier datagrams, saved for replay.
     past: Vec<Datagram>,
@@ -58,6 +60,7 @@ impl Links {
 
     pub(super) fn is_cut(&self, from: usize, to: usize, at: Micros) -> bool {
         self.one_way.contains(&(from, to))
+            || self.cut_off.contains(&from) != self.cut_off.contains(&to)
             || self.splits.iter().any(|(ways, salt)| component(from, *ways, *salt) != component(to, *ways, *salt))
             || self.flaps.iter().any(|(slot, period)| {
                 (*slot == from || *slot == to) && (*period == 0 || (at / period).is_multiple_of(2))

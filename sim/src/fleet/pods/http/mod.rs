@@ -5,6 +5,7 @@
 
 mod callers;
 pub(super) mod jobs;
+mod judging;
 mod net;
 mod oracle;
 mod record;
@@ -23,13 +24,14 @@ use quotum::config::{self, Config, Flags};
 use quotum::ledger::WindowKind;
 use quotum::server::lifecycle::Serving;
 use quotum::server::{Client, Pod};
-use quotum::stub::{Behaviour, Limit, Record, Stub};
+use quotum::stub::{self, Behaviour, Limit, Stub};
 use quotum::{Builder, Clock, Limiter, Preset};
 use tokio::sync::mpsc;
 
 use self::callers::{ClientRequest, Outcomes};
 use self::net::{Connector, Port};
 use self::oracle::HttpOracle;
+use self::record::Record;
 use crate::canary::Canary;
 use crate::catalogue::EPOCH_MS;
 use crate::fault::Fault;
@@ -49,7 +51,7 @@ pub(super) struct HttpWorld {
     requests: mpsc::UnboundedSender<ClientRequest>,
     outcomes: Outcomes,
     oracle: HttpOracle,
-    record: record::Record,
+    record: Record,
     rng: Rng,
     /// The numbers of the upstreams that a fault has cut off. The flag is true if only their responses are lost.
     unreachable: Vec<(usize, bool)>,
@@ -141,7 +143,7 @@ impl HttpWorld {
             requests: asks,
             outcomes: told,
             oracle: judge,
-            record: record::Record::default(),
+            record: Record::default(),
             rng,
             unreachable: Vec::new(),
             is_measuring: false,
@@ -158,7 +160,7 @@ impl HttpWorld {
         quotum::server::builder(&self.config.deployments).preset(self.config.preset)
     }
 
-    fn records(&self) -> Vec<Vec<Record>> {
+    fn records(&self) -> Vec<Vec<stub::Record>> {
         self.upstreams.iter().map(|stub| stub.records()).collect()
     }
 }
