@@ -16,6 +16,7 @@ pub(super) fn limits_value(me: ReplicaId, configured: &Configuration) -> String 
             refunded: 0,
             given: Vec::new(),
             is_settled: false,
+            part: None,
             spendable: 0,
             demand: 0,
             typical: 0,

@@ -75,6 +75,7 @@ fn rows_of_windows_far_ahead_are_ignored_and_counted() {
         refunded: 0,
         given: vec![(fleet.pods[0].id, 1_000)],
         is_settled: false,
+        part: None,
         spendable: 0,
         demand: 0,
         typical: 0,

@@ -74,6 +74,7 @@ fn row(from: u128, limit: &str, reserved: u64) -> Row {
         refunded: 0,
         given: Vec::new(),
         is_settled: false,
+        part: None,
         spendable: 0,
         demand: 0,
         typical: 0,

@@ -220,6 +220,7 @@ fn row(quota: Quota, replica: u128, reserved: u64, refunded: u64, version: u64) 
         refunded,
         given: Vec::new(),
         is_settled: false,
+        part: None,
         spendable: 0,
         demand: 0,
         typical: 0,

@@ -176,6 +176,7 @@ fn receive_rows(limiter: &Limiter, keys: &[Key], with_transfers: bool) {
                     refunded: 100,
                     given: if with_transfers { vec![(id(0), 1)] } else { Vec::new() },
                     is_settled: false,
+                    part: None,
                     spendable: 5_000,
                     demand: 100,
                     typical: 10,

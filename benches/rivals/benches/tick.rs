@@ -148,6 +148,7 @@ impl Fleet {
             refunded: 0,
             given: Vec::new(),
             is_settled: false,
+            part: None,
             spendable,
             demand: 10,
             typical: 10,

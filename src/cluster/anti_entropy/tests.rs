@@ -141,6 +141,7 @@ mod running {
             refunded: 0,
             given: vec![],
             is_settled: false,
+            part: None,
             spendable: 0,
             demand: 0,
             typical: 0,

@@ -33,6 +33,7 @@ fn row(version: u64) -> Message {
         refunded: 0,
         given: vec![],
         is_settled: false,
+        part: None,
         spendable: 0,
         demand: 0,
         typical: 0,

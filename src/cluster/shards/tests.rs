@@ -21,6 +21,7 @@ fn row(limit: u64, version: u64) -> Row {
         refunded: 0,
         given: vec![],
         is_settled: false,
+        part: None,
         spendable: 0,
         demand: 0,
         typical: 0,

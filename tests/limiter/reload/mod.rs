@@ -406,6 +406,7 @@ fn limits_held_for_peers_are_capped() {
         refunded: 0,
         given: Vec::new(),
         is_settled: false,
+        part: None,
         spendable: 0,
         demand: 0,
         typical: 0,

@@ -25,6 +25,7 @@ fn row() -> Row {
         refunded: 2_000,
         given: vec![],
         is_settled: false,
+        part: None,
         spendable: -5,
         demand: 900,
         typical: 450,

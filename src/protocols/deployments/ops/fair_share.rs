@@ -48,7 +48,7 @@ pub struct ClassPart {
 impl KeyState {
     /// Returns what a class can spend in window `number` without asking peers for quota. Negative if it has overspent.
     pub(crate) fn balance_of(&self, class: ClassNo, number: u64, now: Timestamp) -> i64 {
-        if self.has_guarantees(number) || self.is_overspent(number) {
+        if self.has_guarantees(number) {
             return self.balance(number).min(self.available_to(class, number, now) as i64);
         }
         if self.ring.has_classes() { self.ring.of(class).balance(number) } else { self.balance(number) }
@@ -94,7 +94,7 @@ impl KeyState {
     /// Returns how much of this replica's remaining quota in window `number` a class may spend, including what is set
     /// aside for it.
     pub(crate) fn available_to(&self, class: ClassNo, number: u64, now: Timestamp) -> u64 {
-        let left = if self.is_overspent(number) { 0 } else { self.balance(number).max(0) as u64 };
+        let left = self.balance(number).max(0) as u64;
         let Some(class_shares) = self.class_shares(number) else { return left };
 
         let used = self.used_by_class(number);

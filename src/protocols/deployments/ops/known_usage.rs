@@ -1,4 +1,4 @@
-//! The usage that a takeover must not issue again. It outlives pods in the history and in the state file
+//! The usage that a takeover must leave out. It outlives pods in the history and in the state file
 //! (docs/internals/takeover.md).
 
 use std::collections::BTreeSet;

@@ -5,11 +5,9 @@
 //! `actor` is a replica's local index. `fleet.attached` is false on a standalone replica, which has no peers.
 
 pub(crate) mod admit;
-mod amounts;
 pub(crate) mod buckets;
 pub(crate) mod bursts;
 mod closed;
-mod correction;
 pub(crate) mod excess;
 pub(crate) mod fair_share;
 mod fetch;
@@ -23,7 +21,6 @@ pub(crate) mod mismatch;
 pub(crate) mod persist;
 pub(crate) mod provider;
 pub(crate) mod receive;
-mod reclaimed;
 pub(crate) mod relay;
 pub(crate) mod rollover;
 #[cfg(feature = "pod")]

@@ -61,7 +61,6 @@ impl Deployments {
         fleet.notes.ignored.impossible_gift += u64::from(rejected > 0);
 
         let peer = account.peers.get_mut(&actor).expect("merged above");
-        let is_latest = from == row.replica && row.version >= u64::from(peer.version);
         if changed {
             // Logging the change makes this replica relay the row to other peers.
             peer.changed = self.cursors.changes.record(RowId { key, window: window.number(), actor });
@@ -80,21 +79,11 @@ impl Deployments {
             self.record_mismatch(fleet, row, now); // Only the amount differs, so the peer's transfers are still valid.
         }
 
-        if is_latest {
-            self.record_peer_amount(fleet, row, window);
-        }
-
         if credit > 0 {
             // A transfer ends the pause between fetches. In a bucket, it may have arrived in an ended slice, and must
             // be carried over before queued requests can spend it.
             self.limits[limit].next_fetch = now;
             self.carry_over(fleet, key, now);
-
-            // Peers cannot see a reclaimed share, so their takeover may have issued these rights in its place.
-            if fleet.roster.allows_takeover() && window == self.limits.keys[key].window_at(now) {
-                self.drop_reclaimed_rights(fleet, key, credit, now);
-            }
-
             self.serve(fleet, limit, now);
             self.report_large_surplus(fleet, key, window, now);
         }

@@ -38,17 +38,15 @@ impl KeyState {
         (amount > 0).then_some(Share { slice, amount })
     }
 
-    /// Adds a share to the current slice. It is dropped if it cannot be spent now or that slice is not open. Returns
-    /// the amount that was added.
-    fn add_savings(&mut self, share: Share, now: Timestamp) -> u64 {
+    /// Adds a share to the current slice. It is dropped if it cannot be spent now or that slice is not open.
+    fn add_savings(&mut self, share: Share, now: Timestamp) {
         let current = self.window_at(now).number();
         if self.spendable_slice(share.slice, now).is_some()
             && let Some(carry) = &mut self.carry
             && let Some(account) = self.open.get_mut(&current)
         {
-            return carry.add_savings(share, account, &self.ring);
+            carry.add_savings(share, account, &self.ring);
         }
-        0
     }
 }
 
@@ -66,7 +64,6 @@ impl Deployments {
         });
 
         for key in &keys {
-            self.mark_reclaimed(fleet, *key, now);
             self.carry_over(fleet, *key, now);
         }
         keys
@@ -190,7 +187,6 @@ impl Deployments {
             }
             if fleet.roster.has_frozen(next.start()) {
                 self.open(fleet, key, next, now); // The next process could not take this share.
-                self.mark_reclaimed(fleet, key, now);
             }
 
             let state = &mut self.limits.keys[key];
@@ -216,9 +212,7 @@ impl Deployments {
         let state = &mut self.limits.keys[key];
         if state.open.contains_key(&state.window_at(now).number()) {
             for share in checkpoint.take_savings(&state.key, now) {
-                let added = state.add_savings(share, now);
-                // Peers may have taken over these tokens while no process ran here, so they can be taken back.
-                self.takeovers.add_restored(Shape::of(&state.key), state.window_at(now), added);
+                state.add_savings(share, now);
             }
         }
     }

@@ -215,6 +215,7 @@ impl Deployments {
                 given: Vec::new(),
                 is_settled: false,
                 spendable: peer.spendable,
+                part: peer.part(),
                 demand: peer.demand.into(),
                 typical: peer.typical.into(),
             }
@@ -238,6 +239,7 @@ fn own_row(me: ReplicaId, state: &KeyState, account: &Account, given: Vec<(Repli
         given,
         is_settled: account.is_settled,
         spendable: account.published.owned,
+        part: account.published_part(),
         demand: state.demand,
         typical: state.typical,
     }

@@ -87,7 +87,7 @@ impl Deployments {
         for usage in &mut window.usage {
             usage.is_incomplete = false;
         }
-        let amount = u64::try_from(window.gap()).ok().filter(|amount| *amount > 0)?;
+        let amount = Some(window.untaken()).filter(|amount| *amount > 0)?;
 
         Some(Unusable {
             limit: self.limits[state.limit].name.clone(),

@@ -1,6 +1,6 @@
 //! The pods that count in a takeover, and what their rows show of one window.
 
-use super::rule::Holdings;
+use super::rule::{Holding, Holdings};
 use crate::membership::Fleet;
 use crate::membership::liveness::UNREACHABLE_AFTER;
 use crate::message::ReplicaId;
@@ -56,7 +56,7 @@ impl CountedPods {
     /// Adds up the rights of all pods. A pod without a reliable row may hold an equal part of `capacity`.
     pub(crate) fn holdings<'a>(
         &self,
-        own: i64,
+        own: Holding,
         capacity: u64,
         row_of: impl Fn(&CountedPeer) -> Option<&'a PeerRow>,
     ) -> Holdings {
@@ -64,26 +64,26 @@ impl CountedPods {
         // The limit is divided among this replica, the peers that stay and the addresses that have not replied.
         let equal_part = capacity / (1 + staying + self.addresses);
 
-        let mut holdings = Holdings::default();
-        holdings.add_balance(own);
-
+        let mut holdings = Holdings::of_own(own);
         let mut unknown_pods = self.addresses;
+        let mut published = 0;
         for peer in &self.peers {
+            let row = row_of(peer);
+            if let Some(row) = row {
+                holdings.add_peer(Holding { balance: row.spendable, part: row.part() }, peer.is_older);
+            }
+
             // An unreachable peer's row is stale, and a joining peer may still take a share that its row does not show.
-            match row_of(peer) {
-                Some(row) if peer.is_reachable && !peer.is_joining => holdings.add_balance(row.spendable),
-                row => {
-                    // Assume the larger of its last balance and an equal part. The equal parts are added below.
-                    let last_balance = i128::from(row.map_or(0, |row| row.spendable));
-                    holdings.assumed += (last_balance - i128::from(equal_part)).max(0);
-                    unknown_pods += 1;
-                }
+            if row.is_none() || !peer.is_reachable || peer.is_joining {
+                unknown_pods += 1;
+                published += row.map_or(0, |row| row.spendable.clamp(0, equal_part as i64) as u64);
             }
         }
 
         // Either a leaving pod has a part, or the others have larger ones. This replica has one in both cases.
         let own_part = capacity / (1 + self.peers.len() as u64 + self.addresses);
-        holdings.assumed += i128::from(equal_part.saturating_mul(unknown_pods).min(capacity - own_part));
+        let assumed = (equal_part * unknown_pods).min(capacity - own_part);
+        holdings.assumed = assumed.saturating_sub(published).into();
         holdings
     }
 }

@@ -1,25 +1,75 @@
-//! The arithmetic of a takeover.
+//! The arithmetic of a takeover, which is a pure function of what the pods have published.
+//!
+//! The *gap* is what the known usage leaves of a window, less what the pods that count would hold without their parts of
+//! it. It is negative if rights exist twice. Spending, lending and taking a part do not change it.
 
+use crate::membership::share::share_by_rank;
 use crate::quota::Quota;
 
-/// A gap of less than one part in this many of the capacity is not issued.
+/// A gap of less than one part in this many of the capacity is not taken over.
 const RESOLUTION: u64 = 100;
+
+/// What one pod has published about its unspent rights.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Holding {
+    /// It includes the part, and is negative for a debt.
+    pub(crate) balance: i64,
+    /// The pod's part of the gap, if it follows the gap.
+    pub(crate) part: Option<i64>,
+}
 
 /// The unspent rights of the pods that count.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Holdings {
-    /// The sums of the positive and of the negative balances that reachable pods have reported.
-    pub(crate) balances: i128,
-    pub(crate) debts: i128,
-    /// What the other pods may hold.
+    /// The sum of the published balances.
+    balances: i128,
+    /// The sum of the published parts.
+    parts: i128,
+    own_debt: i128,
+    peers_debts: i128,
+    /// How many peers follow the gap, and how many of them are older than this replica.
+    followers: u64,
+    older_followers: u64,
+    /// What the pods may hold beyond what they have published.
     pub(crate) assumed: i128,
 }
 
 impl Holdings {
-    pub(crate) fn add_balance(&mut self, balance: i64) {
-        self.balances += i128::from(balance.max(0));
-        self.debts -= i128::from(balance.min(0));
+    pub(crate) fn of_own(own: Holding) -> Self {
+        Self {
+            balances: own.balance.into(),
+            parts: own.part.unwrap_or(0).into(),
+            own_debt: -i128::from(own.balance.min(0)),
+            ..Self::default()
+        }
     }
+
+    pub(crate) fn add_peer(&mut self, peer: Holding, is_older: bool) {
+        self.balances += i128::from(peer.balance);
+        self.peers_debts -= i128::from(peer.balance.min(0));
+        if let Some(part) = peer.part {
+            self.parts += i128::from(part);
+            self.followers += 1;
+            self.older_followers += u64::from(is_older);
+        }
+    }
+
+    /// Returns what this replica must not spend, because its peers have spent it already.
+    pub(crate) fn peers_debts(&self) -> u64 {
+        self.peers_debts.min(Quota::MAX_AMOUNT.into()) as u64
+    }
+
+    /// Returns this replica's part of a gap.
+    fn own_part(&self, gap: i64) -> i64 {
+        gap.signum() * share_by_rank(gap.unsigned_abs(), 1 + self.followers, self.older_followers) as i64
+    }
+}
+
+/// The bounds of this replica's part. They differ while some pod may hold more than it has published.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct PartBounds {
+    pub(crate) least: i64,
+    pub(crate) most: i64,
 }
 
 /// The usage of one window, or of one slice of a bucket.
@@ -35,10 +85,9 @@ pub(crate) struct KnownUsage {
 pub(crate) struct Window {
     /// The amount of the window, or the refill of one slice.
     pub(crate) amount: u64,
-    /// What has been released of the window, or the capacity of a bucket, within the provider's limit. Like `amount`,
-    /// it follows the largest amount that is in force at any pod.
+    /// What has been released of the window, or the capacity of a bucket, within the provider's limit.
     pub(crate) released: u64,
-    /// The same under this replica's amount, or under its configured one if that is lower.
+    /// The same under the configured amount, if that is lower and not in force yet.
     pub(crate) usable: u64,
     /// The usage of the windows that this one has replaced.
     pub(crate) replaced: u64,
@@ -50,38 +99,50 @@ pub(crate) struct Window {
 }
 
 impl Window {
-    /// Returns the rights that certainly have no holder, or as a negative number those that certainly exist twice.
-    pub(crate) fn gap(&self) -> i64 {
-        let missing = self.missing();
-        let gap = if missing > 0 { missing } else { -self.surplus() };
-        // Only a small positive gap is ignored. A surplus counts however small it is.
+    /// Returns the part of the gap that this replica may take, and the part that it may keep.
+    pub(crate) fn part_bounds(&self) -> PartBounds {
+        PartBounds { least: self.holdings.own_part(self.certain_gap()), most: self.holdings.own_part(self.gap(0)) }
+    }
+
+    /// Returns how much of the gap the pods have yet to take.
+    pub(crate) fn untaken(&self) -> u64 {
+        let untaken = i128::from(self.certain_gap()) - self.holdings.parts;
+        untaken.clamp(0, self.released.into()) as u64
+    }
+
+    /// Returns the gap if the pods hold all that they may.
+    fn certain_gap(&self) -> i64 {
+        // A window's usage includes its debts. A bucket's debts can be older than its slices and must not be forgiven,
+        // so they count as held instead of owed.
+        let Holdings { own_debt, peers_debts, assumed, .. } = self.holdings;
+        self.gap(if self.is_bucket() { assumed + 2 * (own_debt + peers_debts) } else { assumed })
+    }
+
+    /// Returns the gap if the pods hold `unpublished` beyond their balances. If what is left is only known within
+    /// bounds, it is the value nearest to zero.
+    fn gap(&self, unpublished: i128) -> i64 {
+        let held = self.holdings.balances - self.holdings.parts + unpublished;
+        let gap = held.max(self.least_left()).min(self.most_left()) - held;
+
+        // Only a small positive gap is ignored. Rights that exist twice count however few they are.
         if (0..i128::from(self.usable / RESOLUTION)).contains(&gap) {
             return 0;
         }
-        // After an amount was lowered, the surplus can be many times the new one.
+        // After an amount was lowered, the pods can hold many times the new one.
         gap.clamp(-i128::from(Quota::MAX_AMOUNT), self.released.into()) as i64
     }
 
-    /// Returns whether the known usage exceeds the released amount. It is false for a bucket, which refills.
-    pub(crate) fn is_overspent(&self) -> bool {
-        matches!(self.usage[..], [usage] if usage.used > self.released)
-    }
-
-    /// Returns how far the rights that pods hold or may hold fall short of the least that must be left.
-    fn missing(&self) -> i128 {
-        // A window's usage includes its debts. A bucket's debts can be older than its slices, and must not be forgiven.
-        let Holdings { balances, debts, assumed } = self.holdings;
-        let held = if self.usage.len() > 1 { balances + debts } else { balances - debts };
-        self.least() - held.max(0) - assumed
+    fn is_bucket(&self) -> bool {
+        self.usage.len() > 1
     }
 
     /// A bucket has at least what it would have if it had been empty before any unexpired slice.
-    fn least(&self) -> i128 {
+    fn least_left(&self) -> i128 {
         let slices = self.usage.len();
         // Going back from the newest slice, each step gives the refills of `count` slices minus their usage. A plain
         // window is one slice, for which that is the released amount minus its usage.
         let mut used = 0;
-        let mut least = 0;
+        let mut least = i128::MIN;
         for (usage, count) in self.usage.iter().zip(1..) {
             used += i128::from(if usage.is_incomplete { usage.used.max(self.amount) } else { usage.used });
 
@@ -94,7 +155,7 @@ impl Window {
     }
 
     /// A bucket has at most what it would have if it had been full at the start of any unexpired slice.
-    fn surplus(&self) -> i128 {
+    fn most_left(&self) -> i128 {
         // Going back from the newest slice, subtract each one's usage and add the refill that followed the slice
         // before.
         let mut level = i128::from(self.released);
@@ -105,11 +166,8 @@ impl Window {
             level += i128::from(self.amount);
         }
 
-        // After a bucket was lowered, earlier usage can exceed its capacity. What would be issued again must not be taken back.
-        let most = most.max(self.least()).max(0);
-
-        let held = self.holdings.balances - self.holdings.debts;
-        (held - most).max(0)
+        // After a bucket was lowered, its earlier usage can exceed its capacity. That is no debt.
+        if self.is_bucket() { most.max(self.least_left()).max(0) } else { most }
     }
 }
 
@@ -119,52 +177,96 @@ mod tests {
 
     use super::*;
 
-    fn window(usage: &[u64], balances: &[i64]) -> Window {
+    /// Returns a window with a refill of 100 for each slice, as the pod at position `me` sees it.
+    fn view(usage: &[u64], pods: &[Holding], me: usize) -> Window {
+        let mut holdings = Holdings::of_own(pods[me]);
+        for (position, peer) in pods.iter().enumerate().filter(|(position, _)| *position != me) {
+            holdings.add_peer(*peer, position < me);
+        }
+
         let released = 100 * usage.len() as u64;
         let usage = usage.iter().map(|used| KnownUsage { used: *used, is_incomplete: false }).collect();
-        let mut holdings = Holdings::default();
-        balances.iter().for_each(|balance| holdings.add_balance(*balance));
         Window { amount: 100, released, usable: released, replaced: 0, unchanged_slices: 0, usage, holdings }
+    }
+
+    fn window(usage: &[u64], balances: &[i64]) -> Window {
+        let pods = Vec::from_iter(balances.iter().map(|&balance| Holding { balance, part: Some(0) }));
+        view(usage, &pods, 0)
     }
 
     #[test]
     fn gap_is_what_is_neither_used_nor_held() {
-        assert_eq!(window(&[30], &[20, 10]).gap(), 40);
-        assert_eq!(window(&[30], &[80, -10]).gap(), 0, "a debt is part of the usage");
-        assert_eq!(window(&[30], &[50, 50]).gap(), -30);
-        assert_eq!(window(&[0, 0, 0], &[299]).gap(), 0, "less than 1% is not issued");
-        assert_eq!(window(&[0, 0, 0], &[301]).gap(), -1, "any surplus is taken back");
-        assert_eq!(window(&[30], &[290, 290, 290]).gap(), -800, "the amount was lowered from 900");
-        assert_eq!(window(&[130], &[20]).gap(), -20, "only unspent rights can be taken back");
+        assert_eq!(window(&[30], &[20, 10]).certain_gap(), 40);
+        assert_eq!(window(&[30], &[80, -10]).certain_gap(), 0, "a debt is part of the usage");
+        assert_eq!(window(&[30], &[50, 50]).certain_gap(), -30);
+        assert_eq!(window(&[0, 0, 0], &[299]).certain_gap(), 0, "less than 1% is not taken over");
+        assert_eq!(window(&[0, 0, 0], &[301]).certain_gap(), -1, "any surplus counts");
+        assert_eq!(window(&[30], &[290, 290, 290]).certain_gap(), -800, "the amount was lowered from 900");
+        assert_eq!(window(&[130], &[20]).certain_gap(), -50, "refunds must first make up for the excess");
+    }
+
+    #[test]
+    fn unpublished_rights_stop_a_part_from_growing_but_do_not_shrink_it() {
+        let mut window = window(&[30], &[20, 10]);
+        window.holdings.assumed = 30;
+        assert_eq!(window.part_bounds(), PartBounds { least: 5, most: 20 });
     }
 
     #[test]
     fn incomplete_usage_counts_as_the_whole_amount() {
-        let mut bucket = window(&[10, 0, 250], &[]);
+        let mut bucket = window(&[10, 0, 250], &[0]);
         bucket.usage[1].is_incomplete = true;
-        assert_eq!(bucket.gap(), 90);
+        assert_eq!(bucket.certain_gap(), 90);
         bucket.usage[2].used = 50;
-        assert_eq!(bucket.gap(), 140);
+        assert_eq!(bucket.certain_gap(), 140);
     }
 
     #[test]
     fn buckets_old_debt_is_not_forgiven() {
-        assert_eq!(window(&[0, 0, 0], &[-300]).gap(), 0);
+        assert_eq!(window(&[0, 0, 0], &[-300]).part_bounds().least, 0);
 
         // The last two refills have repaid an overrun of 200.
-        let repaid = Window { unchanged_slices: 2, ..window(&[0, 0, 500], &[]) };
-        assert_eq!(repaid.gap(), 0);
+        let repaid = Window { unchanged_slices: 2, ..window(&[0, 0, 500], &[0]) };
+        assert_eq!(repaid.part_bounds().least, 0);
     }
 
     #[test]
-    fn what_is_issued_after_a_lowered_bucket_is_not_taken_back() {
+    fn lowered_bucket_has_its_latest_refill() {
         let used_under_the_old_amount = 500;
-        assert_eq!(window(&[30, used_under_the_old_amount, 0], &[]).gap(), 70);
-        assert_eq!(window(&[30, used_under_the_old_amount, 0], &[70]).gap(), 0);
-        assert_eq!(window(&[30, used_under_the_old_amount, 0], &[90]).gap(), -20);
+        assert_eq!(window(&[30, used_under_the_old_amount, 0], &[0]).certain_gap(), 70);
+        assert_eq!(window(&[30, used_under_the_old_amount, 0], &[90]).certain_gap(), -20);
+    }
+
+    fn holding() -> impl Strategy<Value = Holding> {
+        (-100..200_i64, prop::option::weighted(0.8, -100..100_i64))
+            .prop_map(|(balance, part)| Holding { balance, part })
     }
 
     proptest! {
+        /// Whatever the pods have done before, one round on the same rows leaves them what is left, and no more.
+        #[test]
+        fn pods_with_the_same_rows_can_spend_at_most_what_is_left(
+            used in 0..200_u64,
+            mut pods in prop::collection::vec(holding(), 1..7),
+        ) {
+            pods[0].part.get_or_insert(0);
+            let follow = |pods: &[Holding], me: usize| {
+                let Some(before) = pods[me].part else { return pods[me] };
+                let part = view(&[used], pods, me).part_bounds().most;
+                Holding { balance: pods[me].balance - before + part, part: Some(part) }
+            };
+            let after = Vec::from_iter((0..pods.len()).map(|me| follow(&pods, me)));
+
+            let spendable = |me: usize| after[me].balance - view(&[used], &after, me).holdings.peers_debts() as i64;
+            let left = 100 - used as i64;
+            prop_assert!((0..after.len()).map(|me| spendable(me).max(0)).sum::<i64>() <= left.max(0));
+
+            // No gap is larger than the window.
+            let parts: i64 = after.iter().filter_map(|pod| pod.part).sum();
+            prop_assert!(parts == 100 || after.iter().map(|pod| pod.balance).sum::<i64>() == left);
+            prop_assert!((0..after.len()).all(|me| follow(&after, me).part == after[me].part), "a second round changed a part");
+        }
+
         /// Each step spends a part of an ideal bucket, which then gains one refill.
         #[test]
         fn ideal_bucket_has_no_gap_and_a_lost_one_regains_no_more(percents in prop::collection::vec(0..=100_u64, 7..30)) {
@@ -176,8 +278,8 @@ mod tests {
                 level -= usage[0];
             }
 
-            prop_assert_eq!(window(&usage[..7], &[level as i64]).gap(), 0);
-            prop_assert!(window(&usage[..7], &[]).gap() <= level as i64);
+            prop_assert_eq!(window(&usage[..7], &[level as i64]).certain_gap(), 0);
+            prop_assert!(window(&usage[..7], &[0]).certain_gap() <= level as i64);
         }
     }
 }

@@ -13,7 +13,7 @@ use crate::message::Row;
 use crate::protocols::deployments::collections::vec_map::{Keyed, VecMap};
 use crate::protocols::deployments::peers::index::ReplicaIndex;
 
-/// The state that a peer has gossiped for one window (its row), in 48 bytes.
+/// The state that a peer has gossiped for one window (its row), in 56 bytes.
 ///
 /// `reserved` and `refunded` are the halves of a PN-counter. The other fields are advisory hints, taken from the update
 /// with the highest version. `demand`, `typical` and `version` saturate at 2^32 - 1. A peer would reach that version
@@ -23,11 +23,15 @@ pub(crate) struct PeerRow {
     pub(crate) peer: ReplicaIndex,
     /// Whether the peer has said that all these reservations are settled.
     pub(crate) is_settled: bool,
+    /// Whether the peer follows the gap of a takeover.
+    has_part: bool,
     pub(crate) version: u32,
     /// Cumulative amounts reserved and refunded, in units.
     pub(crate) reserved: u64,
     pub(crate) refunded: u64,
     pub(crate) spendable: i64,
+    /// The peer's part of that gap, which `spendable` includes.
+    part: i64,
     pub(crate) demand: u32,
     pub(crate) typical: u32,
     /// The change log sequence number of the latest change to this peer's counters, used to relay them to other peers.
@@ -44,10 +48,22 @@ impl PeerRow {
             reserved: row.reserved,
             refunded: row.refunded,
             spendable: row.spendable,
+            has_part: row.part.is_some(),
+            part: row.part.unwrap_or(0),
             demand: hint(row.demand),
             typical: hint(row.typical),
             changed: 0,
         }
+    }
+
+    /// Returns a row without any usage, and with the hints of this one.
+    pub(crate) const fn without_usage(self) -> Self {
+        Self { reserved: 0, refunded: 0, ..self }
+    }
+
+    /// Returns the peer's part of the gap, if it follows one.
+    pub(crate) fn part(&self) -> Option<i64> {
+        self.has_part.then_some(self.part)
     }
 
     /// Returns whether the peer may have requests in flight that will refund some of this usage.
@@ -80,6 +96,11 @@ impl CvRDT for PeerRow {
         // A relayed copy of a row, or one part of a long row, does not carry `is_settled`, and must not clear it.
         if other.version == self.version {
             self.is_settled |= other.is_settled;
+        }
+        // A pod of 0.8.0 relays a row without its part.
+        if (other.version, other.has_part) > (self.version, self.has_part) {
+            self.has_part = other.has_part;
+            self.part = other.part;
         }
         if other.version > self.version {
             self.is_settled = other.is_settled;
@@ -204,19 +225,23 @@ mod tests {
     use super::*;
 
     fn row() -> impl Strategy<Value = PeerRow> {
-        (0u32..6, 0u64..50, 0u64..50, any::<bool>()).prop_map(|(version, reserved, refunded, is_settled)| PeerRow {
-            peer: ReplicaIndex(1),
-            is_settled,
-            version,
-            reserved,
-            refunded,
-            // Derive `spendable`, `demand` and `typical` from `version`, because two reports from a real peer that have
-            // the same version always agree on them.
-            spendable: i64::from(version) - 3,
-            demand: version * 7,
-            typical: version,
-            changed: 0,
-        })
+        (0u32..6, 0u64..50, 0u64..50, any::<[bool; 2]>()).prop_map(
+            |(version, reserved, refunded, [is_settled, has_part])| PeerRow {
+                peer: ReplicaIndex(1),
+                is_settled,
+                version,
+                reserved,
+                refunded,
+                // Derive `spendable`, `demand` and `typical` from `version`, because two reports from a real peer that have
+                // the same version always agree on them.
+                spendable: i64::from(version) - 3,
+                has_part,
+                part: i64::from(has_part) * i64::from(version),
+                demand: version * 7,
+                typical: version,
+                changed: 0,
+            },
+        )
     }
 
     fn merged(a: PeerRow, b: PeerRow) -> PeerRow {
@@ -267,7 +292,7 @@ mod tests {
 
     #[test]
     fn entry_sizes_match_the_documented_budget() {
-        assert_eq!([size_of::<PeerRow>(), size_of::<Transfer>(), size_of::<RequestState>()], [48, 16, 16]);
+        assert_eq!([size_of::<PeerRow>(), size_of::<Transfer>(), size_of::<RequestState>()], [56, 16, 16]);
     }
 
     #[test]
