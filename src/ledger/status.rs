@@ -330,7 +330,7 @@ impl Ledger {
     pub fn is_ready(&self, now: Timestamp) -> bool {
         !self.fleet.roster.is_leaving()
             && !self.deployments.awaits_history(&self.fleet, now)
-            && !self.deployments.awaits_peers_debts(&self.fleet)
+            && !(self.fleet.roster.has_joined() && self.deployments.may_hold_taken_rights(&self.fleet))
             && !self.fleet.roster.is_declared_gone()
             && !self.fleet.clocks.is_outvoted
             && !self.fleet.roster.is_isolated(now)

@@ -61,7 +61,10 @@ fn limiter() -> Limiter {
 }
 
 fn receive(limiter: &Limiter, from: u128, message: Message) {
-    limiter.with_ledger(|ledger, now| ledger.handle_message(replica(from), message, now));
+    limiter.with_ledger(|ledger, now| {
+        ledger.handle_message(replica(from), message, now);
+        ledger.check_invariants();
+    });
 }
 
 fn row(from: u128, limit: &str, reserved: u64) -> Row {

@@ -340,11 +340,14 @@ impl Fleet {
         }
 
         let has_lenders = !limit.replacing.contains(&self.pods[request.pod].runs.start) || now >= limit.replacing.end;
-        // The pod behind a broken link keeps its quota, because the others still hear it. A caller's minute moves
-        // through one pod, which can be at either end.
-        let address = self.pods[request.pod].address;
-        let is_affected = |link: &BrokenLink| link.addresses.contains(&address) || limit.is_callers;
-        let lacks_link = self.broken_links.iter().any(|link| link.lasts.contains(&now) && is_affected(link));
+        // A caller's minute moves through one pod, which can be at either end of a broken link.
+        let broken_link = self.broken_links.iter().find(|link| link.lasts.contains(&now));
+        if broken_link.is_some() && limit.is_callers && !limit.is_callers_long_window() {
+            return None;
+        }
+
+        // The pod at the other end keeps its quota, because the others still hear it.
+        let lacks_link = broken_link.is_some_and(|link| link.addresses.contains(&self.pods[request.pod].address));
         let may_take_over = !lacks_link && (2 * reachable > members || (members == 2 && owners == 1));
         if may_take_over && has_lenders && self.whole_limit_from.is_some_and(|from| from <= start) {
             return Some(if limit.is_callers_long_window() { owners as f64 / members as f64 } else { 1.0 });
@@ -353,7 +356,7 @@ impl Fleet {
         // Without a takeover, only the shares of windows that began in calm can be counted on.
         let owned = match members - owners {
             // Two pods hold a caller's limit.
-            absent if limit.is_callers => 1.0 - absent.max(lacks_link.into()) as f64 / 2.0,
+            absent if limit.is_callers => 1.0 - absent as f64 / 2.0,
             _ => owners as f64 / members as f64,
         };
         let began = start.min(request.sent - limit.other_window);

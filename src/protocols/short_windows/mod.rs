@@ -11,8 +11,10 @@
 //! Like the [`Ledger`](crate::ledger::Ledger), this is a sans-I/O state machine. It takes the time, the window's
 //! members and peers' messages, and returns decisions and messages to send.
 //!
-//! Invariant: the rights of all replicas for one caller and window never exceed the limit, even if messages are lost,
-//! duplicated or reordered. A replica spends only its share and what it has received. A transfer is debited before it
+//! Invariant: with `lost_pods: keep` and `on_silence: closed`, the rights of all replicas for one caller and window never
+//! exceed the limit, even if messages are lost, duplicated or reordered.
+//!
+//! A replica spends only its share and what it has received. A transfer is debited before it
 //! is sent, and messages carry running totals, so it is credited only once (docs/internals/algorithm.md section 14).
 
 mod account;

@@ -54,8 +54,16 @@ fn hex(bytes: &[u8]) -> String {
 fn describe(message: &Message) -> String {
     match message {
         Message::Row(row) => format!(
-            "row of {} for {:?} v{}: reserved {} refunded {} spendable {} part {:?} given {:?}",
-            row.replica, row.window, row.version, row.reserved, row.refunded, row.spendable, row.part, row.given
+            "row of {} for {:?} {:?} v{}: reserved {} refunded {} spendable {} part {:?} given {:?}",
+            row.replica,
+            row.key.limit,
+            row.window,
+            row.version,
+            row.reserved,
+            row.refunded,
+            row.spendable,
+            row.part,
+            row.given
         ),
         Message::Request(request) => format!(
             "rights request {:?} {}..{} in {:?}, number {}",

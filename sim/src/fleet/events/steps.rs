@@ -17,6 +17,9 @@ use crate::fleet::queue::Event;
 use crate::fleet::replica::{Drive, Process};
 use crate::fleet::world::World;
 
+/// The check of a replica's invariants visits every peer's row, which is too slow in larger fleets.
+const MOST_CHECKED_PODS: usize = 20;
+
 impl World {
     fn loop_state(&mut self, replica: usize) -> Option<&mut LoopState> {
         match &mut self.replicas[replica].process {
@@ -155,8 +158,13 @@ impl World {
     /// Sends a replica's pending messages, handles the events that it reports for logging, and schedules its next
     /// timer.
     pub(in crate::fleet) fn drain(&mut self, replica: usize) {
+        let checks_invariants = self.plan.slots <= MOST_CHECKED_PODS;
         let Some(process) = &mut self.replicas[replica].process else { return };
         let (transmits, addresses, notes, timeout) = process.limiter.with_ledger(|ledger, _| {
+            if checks_invariants {
+                ledger.check_invariants();
+            }
+
             let transmits: Vec<Transmit> = std::iter::from_fn(|| ledger.poll_transmit()).collect();
             let addressed = transmits.iter().filter_map(|transmit| match transmit.to {
                 Target::Replica(id) => Some((id, ledger.address_of(id)?)),

@@ -458,7 +458,7 @@ impl Deployments {
         {
             let used = state.used_by_class(before);
             for (class, ..) in classes.configured() {
-                let served = previous.used(class, &used).saturating_add(previous.used(class.heavy(), &used));
+                let served = previous.used(class, &used) + previous.used(class.heavy(), &used);
                 let asked = previous.asked(class, &used).saturating_add(previous.asked(class.heavy(), &used));
                 if let Some(heavy_hitters) = classes.heavy_hitters(class) {
                     heavy_hitters.end_window(served, asked);

@@ -51,7 +51,7 @@ impl Deployments {
             let own = if me.started() > newest { account.usage(&state.ring).used() } else { 0 };
             let in_history = history.used_by(named, |id| id != me && id.started() > newest);
             let rows = account.peers.values().filter(|row| self.actors.id_of(row.peer).started() > newest);
-            let in_rows = rows.map(|row| row.reserved.saturating_sub(row.refunded)).fold(0, u64::saturating_add);
+            let in_rows = rows.map(|row| row.reserved.saturating_sub(row.refunded)).sum();
             // The history and the rows describe the same usage, so they are not added up.
             own.saturating_add(in_history.max(in_rows))
         };

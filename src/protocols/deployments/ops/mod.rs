@@ -14,6 +14,7 @@ mod fetch;
 pub(crate) mod forecast;
 pub(crate) mod guarantees;
 mod history;
+mod invariants;
 mod known_usage;
 mod level;
 mod lost_usage;

@@ -7,6 +7,7 @@ use crate::protocols::deployments::Deployments;
 use crate::protocols::deployments::history::is_long_fixed;
 use crate::protocols::deployments::peers::change_log::RowId;
 use crate::protocols::deployments::windows::account::Merged;
+use crate::protocols::deployments::windows::peer_rows::MAX_COUNTER;
 use crate::quota::{EPSILON, MAX_LEAD, Timestamp};
 
 impl Deployments {
@@ -34,7 +35,7 @@ impl Deployments {
         let mut given = Vec::with_capacity(row.given.len());
         for (to, total) in &row.given {
             if let Some(to) = self.actor(fleet, *to) {
-                given.push((to, *total));
+                given.push((to, MAX_COUNTER.min(*total)));
             }
         }
 

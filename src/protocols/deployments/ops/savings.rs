@@ -1,7 +1,7 @@
 //! A stopping replica's *savings*, its unspent shares of a token bucket. They go to a peer, or else into its state file.
 //!
-//! Invariant: a share keeps its slice, and is removed here before it is added anywhere else. So the shares of a slice
-//! still sum to at most its refill, and expire when they would have (docs/internals/algorithm.md section 12).
+//! Invariant: a share keeps its slice, and is removed here before it is added anywhere else. So passing it on
+//! adds nothing to the shares of a slice, which expire when they would have (docs/internals/algorithm.md section 12).
 
 use crate::membership::Fleet;
 use crate::message::savings::Savings;

@@ -149,7 +149,7 @@ impl Deployments {
         let state = &self.limits.keys[key];
         let window = state.window_at(now);
         let own = state.available_to(class, window.number(), now);
-        own.saturating_add(self.reachable_rights(fleet, key, window, Some(class), &self.reachable(fleet, now)))
+        own + self.reachable_rights(fleet, key, window, Some(class), &self.reachable(fleet, now))
     }
 
     /// Builds the rejection for a request. Of the quotas that are short, it names the one that has room last.
@@ -266,7 +266,7 @@ impl Deployments {
         } else if slices.lifetime > 1 {
             // A bucket's recent usage does not show its level, because the oldest refills are spent first.
             let at_peers = self.reachable_rights(fleet, key, current, None, &self.reachable(fleet, now));
-            let level = state.balance(current.number()).saturating_add_unsigned(at_peers);
+            let level = state.balance(current.number()) + at_peers as i64;
             // The retry may reach a pod whose clock is behind.
             let skew = Duration::from_millis(request.edge.early_ms);
             slices.refilled_at(current, amount.saturating_add_signed(-level)).plus(skew).since(now)

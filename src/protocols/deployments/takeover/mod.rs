@@ -25,15 +25,17 @@ pub(crate) struct Takeovers {
 /// This replica's part in the takeover of one window or slice.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Takeover {
-    /// This replica's part of the gap, which its rights include. It is negative if rights exist twice.
+    /// This replica's part of the gap, which its rights include. It is negative if rights exist twice, and at most
+    /// `Quota::MAX_AMOUNT` away from zero.
     pub(crate) part: i64,
     /// Whether this replica still follows the gap. Otherwise peers count its part like any other rights.
     pub(crate) is_following: bool,
     /// The part in this replica's latest row.
     pub(crate) published_part: Option<i64>,
-    /// The peers' debts, which this replica keeps out of its wallet until they are repaid.
+    /// The peers' debts, which this replica keeps out of its wallet until they are repaid. Zero unless the mode is
+    /// `strict`.
     pub(crate) withheld: u64,
-    /// The largest part that the metrics have counted.
+    /// The largest part so far, which the metrics have counted.
     pub(crate) reported: u64,
     /// The sum of all known transfers at the last tick.
     pub(crate) transferred: u64,
@@ -62,9 +64,15 @@ impl PendingChange {
     }
 
     /// Returns the change if it has lasted for longer than `wait`, and then starts over. Otherwise it returns zero.
+    /// A rise is at most `room`, and stays pending while there is none.
     ///
     /// The time is counted in ticks, so that a stalled replica does not act on the rows from before its stall.
-    pub(crate) fn take_lasting(&mut self, wait: Duration, interval: Duration) -> i64 {
-        if interval.saturating_mul(self.ticks) > wait { std::mem::take(&mut self.amount) } else { 0 }
+    pub(crate) fn take_lasting(&mut self, wait: Duration, interval: Duration, room: i64) -> i64 {
+        let change = self.amount.min(room.max(0));
+        if change == 0 || interval * self.ticks <= wait {
+            return 0;
+        }
+        self.amount = 0;
+        change
     }
 }

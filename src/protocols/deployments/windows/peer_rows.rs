@@ -12,6 +12,11 @@ use crdts::{CmRDT, CvRDT, Dot};
 use crate::message::Row;
 use crate::protocols::deployments::collections::vec_map::{Keyed, VecMap};
 use crate::protocols::deployments::peers::index::ReplicaIndex;
+use crate::quota::Quota;
+
+/// The bound on every amount in a peer's row, which no real amount reaches. The sum of 65,536 such amounts fits into an
+/// `i64`, so sums over all peers need no checks.
+pub(crate) const MAX_COUNTER: u64 = 1 << 46;
 
 /// The state that a peer has gossiped for one window (its row), in 56 bytes.
 ///
@@ -41,15 +46,16 @@ pub(crate) struct PeerRow {
 impl PeerRow {
     /// Converts the counters received from a peer to their stored form.
     pub(crate) fn of(peer: ReplicaIndex, row: &Row) -> Self {
+        let most = MAX_COUNTER as i64;
         Self {
             peer,
             is_settled: row.is_settled,
             version: hint(row.version),
-            reserved: row.reserved,
-            refunded: row.refunded,
-            spendable: row.spendable,
+            reserved: row.reserved.min(MAX_COUNTER),
+            refunded: row.refunded.min(MAX_COUNTER),
+            spendable: row.spendable.clamp(-most, most),
             has_part: row.part.is_some(),
-            part: row.part.unwrap_or(0),
+            part: row.part.unwrap_or(0).clamp(-(Quota::MAX_AMOUNT as i64), most),
             demand: hint(row.demand),
             typical: hint(row.typical),
             changed: 0,

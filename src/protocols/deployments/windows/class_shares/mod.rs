@@ -148,7 +148,7 @@ impl PeerReport {
         self.excess = excess as u64;
     }
 
-    /// Converts a share of the peer's amount to one of this replica's. The rest of a larger amount will be taken back,
+    /// Converts a share of the peer's amount to one of this replica's. The rest of a larger amount is a surplus,
     /// so it must not be set aside for classes.
     fn without_excess(&self, share: i64) -> i64 {
         (i128::from(share) * i128::from(ONE_MILLION - self.excess) / i128::from(ONE_MILLION)) as i64
@@ -217,9 +217,9 @@ impl ClassShares {
     /// Follows a correction of this replica's rights. The classes divide new rights like a share, and keep no part of
     /// removed ones set aside.
     pub(crate) fn correct_share(&mut self, change: i64) {
-        // One replica takes back the surplus of a lowered amount for all, but each has shrunk its own share already.
+        // A lowered amount has shrunk the share already.
         if change > 0 || !self.was_lowered {
-            self.share = self.share.saturating_add(change).max(0);
+            self.share = (self.share + change).max(0);
         }
     }
 
@@ -515,7 +515,7 @@ impl ClassShares {
     /// Returns the known fleet-wide usage of a class.
     pub(crate) fn used(&self, class: ClassNo, used: &[i64]) -> u64 {
         let Some(stake) = self.classes.get(usize::from(class.0)) else { return 0 };
-        used_here(stake, class, used).saturating_add(stake.used_by_peers)
+        used_here(stake, class, used) + stake.used_by_peers
     }
 
     /// Returns a class's share of the window in units, and the percentage of it that is lent to other classes.
