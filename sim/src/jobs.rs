@@ -156,8 +156,6 @@ impl Script {
     }
 }
 
-pub(crate) const STARVATION_INVARIANT: &str = "no request blocks or starves a teammate";
-
 pub(crate) const WAIT_INVARIANT: &str = "a small class does not wait for a job";
 
 /// The invariant that a job uses the limit beside a small class.

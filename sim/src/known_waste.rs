@@ -1,14 +1,14 @@
 //! The seeds that are known to fail: those of `waste` from `known-waste.txt`, those of `retry-after-parallel` from
-//! `known-retries.txt`, those of `jobs-chats` from `known-waits.txt`, and those of `jobs` from `known-jobs.txt`.
+//! `known-retries.txt`, and those of `jobs-chats` from `known-waits.txt`.
 //!
 //! Each list covers the seeds up to some number. Among these, it excuses only a delay up to the seed's ceiling, a failed
 //! retry of a seed without one, or wasted quota down to the seed's floor. A listed seed that passes is a failure. Later
-//! seeds are as likely to miss those goals, so they must only be safe. The list of `jobs` covers all seeds.
+//! seeds are as likely to miss those goals, so they must only be safe.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
-use crate::jobs::{FILL_INVARIANT, STARVATION_INVARIANT, WAIT_INVARIANT};
+use crate::jobs::{FILL_INVARIANT, WAIT_INVARIANT};
 use crate::oracle::Violation;
 use crate::traffic::RETRY_INVARIANT;
 use crate::waste;
@@ -20,7 +20,7 @@ pub(crate) const INVARIANT: &str = "only failing seeds are listed";
 pub(crate) const GOALS: [&str; 4] = [waste::INVARIANT, RETRY_INVARIANT, WAIT_INVARIANT, FILL_INVARIANT];
 
 /// The invariants whose entries have a ceiling.
-const DELAYS: [&str; 3] = [RETRY_INVARIANT, WAIT_INVARIANT, STARVATION_INVARIANT];
+const DELAYS: [&str; 2] = [RETRY_INVARIANT, WAIT_INVARIANT];
 
 pub(crate) const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/known-waste.txt");
 
@@ -60,7 +60,6 @@ impl KnownWaste {
             waste::SCENARIO => Self::parse(include_str!("../known-waste.txt"), 500),
             "retry-after-parallel" => Self::parse(include_str!("../known-retries.txt"), 1_000),
             "jobs-chats" => Self::parse(include_str!("../known-waits.txt"), 40),
-            "jobs" => Self::parse(include_str!("../known-jobs.txt"), u64::MAX),
             _ => Self::parse("", u64::MAX),
         };
         list.expect("each line of a list is `SEED: DESCRIPTION`")

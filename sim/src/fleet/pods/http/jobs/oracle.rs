@@ -6,7 +6,7 @@ use quotum::Unit;
 
 use super::files;
 use super::traffic::{Attempt, Call, NOTICE};
-use crate::jobs::{Allowance, Bottleneck, Caller, Change, Request, STARVATION_INVARIANT, Script};
+use crate::jobs::{Allowance, Bottleneck, Caller, Change, Request, Script};
 use crate::oracle::Violation;
 use crate::overruns::{self, Admission, Overruns};
 use crate::provider_bucket::{self, Arrival, Bucket};
@@ -223,8 +223,8 @@ impl<'a> Oracle<'a> {
         let waited = until - call.sent;
         self.reach("jobs: a request waited for its team's refunds", waited > TRANSFER);
         if waited > longest {
-            let why = format!("it must wait {} us, and its teammates explain {longest} ms", waited * 1_000);
-            self.violated(STARVATION_INVARIANT, call.sent + longest, call, &why);
+            let why = format!("it waited {waited} ms, and its teammates explain {longest} ms");
+            self.violated("no request blocks or starves a teammate", call.sent + longest, call, &why);
         }
     }
 
