@@ -33,18 +33,22 @@ pub(super) fn correct(denied: &mut Denied, deployment: &Deployment, handle: &Han
             let unit = standing.quota.unit();
             let mut outlook = deployment.meter.outlook(request.call, request.prompts);
 
-            // Queued requests, and those that peers have admitted with this pod's quota, are taken to refund as much
-            // as this one will.
+            // Queued requests, and those that peers have admitted, are taken to refund as much as this one will.
             let claim = outlook.claim.amount(unit);
             let usage = outlook.likely.amount(unit);
-            let unused = |amount: u64| (amount as f64 * (1.0 - usage as f64 / claim.max(1) as f64)) as u64;
+            let unused_ratio = 1.0 - usage as f64 / claim.max(1) as f64;
+            let unused = |amount: u64| (amount as f64 * unused_ratio) as u64;
             let queued =
                 prospects.queued.amount(unit).saturating_sub(unused(prospects.queued_without_estimate.amount(unit)));
             let queued = prospects.queued.with(unit, queued);
 
-            // `lent` is the quota that peers have fetched from this pod, and `back` is the sum of the expected refunds.
+            // Any pod can fetch a peer's refunds. The peers' reports show their reservations, except for the newest,
+            // which the quota that they have fetched from this pod (`lent`) may cover.
+            let at_peers = prospects.busy_peers.refunds_to_come(unused_ratio).max(unused(prospects.lent));
+
             // A small unused part may only be an error of the estimate, and the peers' requests may have ended.
-            let at_peers = if usage <= claim / 2 { unused(prospects.lent) } else { 0 };
+            let at_peers = if usage <= claim / 2 { at_peers } else { 0 };
+            // `back` is the sum of the expected refunds.
             outlook.back = outlook.back.with(unit, outlook.back.amount(unit).saturating_add(at_peers));
             // As in a burst, a claim need not fit one pod's share, because the peers get refunds too.
             if handle.pods() > 1 && claim > unused(standing.limit / handle.pods() as u64) {

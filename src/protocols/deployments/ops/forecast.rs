@@ -16,6 +16,22 @@ use crate::protocols::deployments::tuning::{
 };
 use crate::quota::{Claim, ClassNo, KeyNo, LimitNo, Timestamp, Unit, WindowLength};
 
+/// The reported totals of the peers that may have requests in flight.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct BusyPeers {
+    reserved: f64,
+    refunded: f64,
+}
+
+impl BusyPeers {
+    /// Estimates what they will still refund. They do not report how much they have in flight, so this assumes that
+    /// they refund the fraction `ratio` of all their reservations.
+    pub(crate) fn refunds_to_come(self, ratio: f64) -> u64 {
+        // The cast turns a negative result into 0, if peers have already refunded more than expected.
+        (self.reserved * ratio - self.refunded) as u64
+    }
+}
+
 impl Deployments {
     /// Returns whether a request will probably fit before its wait ends.
     pub(crate) fn is_worth_waiting(
@@ -143,27 +159,29 @@ impl Deployments {
         balance.saturating_add(state.part_of_free(request.class, coming, now))
     }
 
-    /// Estimates what peers will still refund. They do not report how much they have in flight, so this assumes that
-    /// the fleet refunds as large a fraction of its reservations as it did in earlier windows. It expects nothing of peers
-    /// whose reservations are settled, or that have been idle for longer than `wait`.
+    /// Estimates what peers will still refund, if the fleet refunds as large a fraction of its reservations as it did
+    /// in earlier windows.
     fn refunds_of_peers(&self, key: KeyNo, wait: Duration, now: Timestamp) -> u64 {
+        self.busy_peers(key, wait, now).refunds_to_come(self.limits.keys[key].refund_ratio())
+    }
+
+    /// Sums the reports of the peers that may have requests in flight. It leaves out those whose reservations are
+    /// settled, and all of them if they have been idle for longer than `idle_after`.
+    pub(super) fn busy_peers(&self, key: KeyNo, idle_after: Duration, now: Timestamp) -> BusyPeers {
         let state = &self.limits.keys[key];
-        if now.since(self.limits[state.limit].peers_busy) > wait {
-            return 0;
+        let mut busy = BusyPeers::default();
+        if now.since(self.limits[state.limit].peers_busy) > idle_after {
+            return busy;
         }
 
         let current = state.window_at(now).number();
         let refundable = state.open.range((current + 1).saturating_sub(state.slices.lifetime)..=current);
         let rows = refundable.iter().flat_map(|account| account.peers.values()).filter(|row| row.may_refund());
-        let mut reserved = 0.0;
-        let mut refunded = 0.0;
         for row in rows {
-            reserved += row.reserved as f64;
-            refunded += row.refunded as f64;
+            busy.reserved += row.reserved as f64;
+            busy.refunded += row.refunded as f64;
         }
-
-        // The cast turns a negative result into 0, if peers have already refunded more than expected.
-        (reserved * state.refund_ratio() - refunded) as u64
+        busy
     }
 
     /// Returns the part of a request's wait in which new quota can admit it. If the wait ends within the boundary guard

@@ -312,6 +312,7 @@ impl Deployments {
         Some(Prospects {
             bucket_usage: self.limits.keys[key].carry.as_ref().map(|_| self.class_quota_status(fleet, key, class, now)),
             lent: self.net_transferred(fleet, key, class, response_time, now),
+            busy_peers: self.busy_peers(key, response_time, now),
             per_slice: (quota.slices().amount as f64 * self.own_part(fleet, key, now)).ceil() as u64,
             queued: self.queues.expected_usage(limit, class),
             queued_without_estimate: self.queues.claims_without_estimate(limit, class),
@@ -334,4 +335,5 @@ pub(crate) struct Prospects {
     pub(crate) has_lost_peer: bool,
     /// The quota that peers have fetched from this replica, unless they have been idle for a response time.
     pub(crate) lent: u64,
+    pub(crate) busy_peers: super::forecast::BusyPeers,
 }
