@@ -1,5 +1,6 @@
 //! A token bucket's quota survives transfers between pods, and an overrun is repaid once.
 
+mod clocks;
 mod level;
 
 use std::sync::Arc;

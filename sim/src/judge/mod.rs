@@ -308,11 +308,6 @@ impl Fleet {
             return None;
         }
 
-        // A pod cannot borrow from peers whose clocks are already past a bucket's next refill.
-        if matches!(limit.shape, Shape::Bucket { slice, .. } if request.clock % slice + self.skew >= slice) {
-            return None;
-        }
-
         // An address stays a member if it is in a static list, if its last pod was lost, or if a new fleet has seen it.
         let fleet_start = self.running(now).map(|pod| self.pods[pod].runs.start).min().unwrap_or(0);
         let waits = self.whole_limit_from.is_none_or(|from| fleet_start < from);

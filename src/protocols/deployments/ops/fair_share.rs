@@ -354,8 +354,12 @@ impl Deployments {
         let Some(class_shares) = state.class_shares(window.number()) else { return false };
 
         let used = state.used_by_class(window.number());
+        let carried = self.lendable_carry(key, window, now);
         let uses = state.ring.classes().map(|class| {
-            let can = state.available_to(class, window.number(), now);
+            let mut can = state.available_to(class, window.number(), now);
+            if carried > 0 {
+                can += carried.min(state.available_to(class, state.window_at(now).number(), now));
+            }
             class_shares.own_use(class, can, &used, now)
         });
         let uses: Vec<ClassUsage> = uses.collect();

@@ -9,7 +9,7 @@ use crate::protocols::deployments::Deployments;
 use crate::protocols::deployments::limits::KeyState;
 use crate::protocols::deployments::peers::change_log::RowId;
 use crate::protocols::deployments::peers::index::ReplicaIndex;
-use crate::protocols::deployments::windows::account::Account;
+use crate::protocols::deployments::windows::account::{Account, Offer};
 use crate::quota::{Key, KeyNo, Shape, Timestamp, Window};
 
 /// Number of consecutive ticks in which a changed usage report (row) is sent. At 20% packet loss it reaches a peer 99%
@@ -71,6 +71,7 @@ impl Deployments {
 
         let sharing = fleet.roster.sharing_peers().count() as u64 + 1;
         let reachable = fleet.roster.peers().filter(|(id, _)| fleet.is_reachable(*id, fleet.time.now)).count();
+        self.measure_peer_lag(fleet);
 
         let turn = std::mem::replace(&mut self.cursors.next_published, KeyNo::FIRST);
         let keys: Vec<KeyNo> =
@@ -92,8 +93,9 @@ impl Deployments {
 
             let numbers: Vec<u64> = self.limits.keys[key].open.keys().collect();
             for number in numbers {
-                let may_transfer =
-                    self.limits.may_transfer(key, self.limits.keys[key].open[&number].window, fleet.time.now);
+                let window = self.limits.keys[key].open[&number].window;
+                let may_transfer = self.limits.may_transfer(key, window, fleet.time.now);
+                let offer = self.offer(key, window, fleet.time.now);
                 let state = &mut self.limits.keys[key];
                 let is_assumed = may_transfer && state.is_assumed(&state.open[&number], sharing, fleet.time.now);
                 let account = state.open.get_mut(&number).expect("listed above");
@@ -105,13 +107,12 @@ impl Deployments {
                 if is_idle {
                     account.mark_settled(&state.ring);
                 }
-                if account.publish(&state.ring, state.demand, may_transfer) {
+                if account.publish(&state.ring, state.demand, offer) {
                     account.repeat = SENDS;
                     account.changed =
                         self.cursors.changes.record(RowId { key, window: number, actor: ReplicaIndex::ME });
                 }
 
-                let window = account.window;
                 self.repeat_transfers(fleet, key, window);
                 if fleet.attached && self.send_class_report(fleet, key, window, None) {
                     // A class report counts as two rows.
@@ -142,12 +143,12 @@ impl Deployments {
         id: ReplicaId,
     ) {
         let me = fleet.roster.me();
-        let may_transfer = self.limits.may_transfer(key, window, fleet.time.now);
+        let offer = self.offer(key, window, fleet.time.now);
         let state = &mut self.limits.keys[key];
         let Some(account) = state.open.get_mut(&window.number()) else { return };
 
         // A changed row must also reach the other peers, in the next ticks and through relaying.
-        if account.publish(&state.ring, state.demand, may_transfer) {
+        if account.publish(&state.ring, state.demand, offer) {
             account.repeat = SENDS;
             account.changed =
                 self.cursors.changes.record(RowId { key, window: window.number(), actor: ReplicaIndex::ME });
@@ -166,6 +167,12 @@ impl Deployments {
         // Send the report of each class's usage after the usage report (row), even if it was also sent before it. A
         // peer ignores a class report for a window that it is not tracking yet, and the row may be what makes it start.
         self.send_class_report(fleet, key, window, Some((actor, id)));
+    }
+
+    /// Returns how the quota that peers can borrow from a window differs from its balance.
+    fn offer(&self, key: KeyNo, window: Window, now: Timestamp) -> Offer {
+        let most = if self.limits.may_transfer(key, window, now) { i64::MAX } else { 0 };
+        Offer { carried: self.lendable_carry(key, window, now), most }
     }
 
     /// Returns this replica's published rows of all open windows, the most recently changed first.
