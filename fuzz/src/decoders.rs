@@ -99,6 +99,7 @@ fn receive(messages: Vec<Message>) {
         ledger.handle_contact(Contact { from: PEER, sent_at: NOW, echo: Some(NOW) }, now);
         messages.into_iter().for_each(|message| ledger.handle_message(PEER, message, now));
         ledger.handle_tick(now);
+        ledger.check_invariants();
         while ledger.poll_transmit().is_some() {}
     });
     let _ = limiter.status();

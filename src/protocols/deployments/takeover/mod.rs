@@ -64,15 +64,9 @@ impl PendingChange {
     }
 
     /// Returns the change if it has lasted for longer than `wait`, and then starts over. Otherwise it returns zero.
-    /// A rise is at most `room`, and stays pending while there is none.
     ///
     /// The time is counted in ticks, so that a stalled replica does not act on the rows from before its stall.
-    pub(crate) fn take_lasting(&mut self, wait: Duration, interval: Duration, room: i64) -> i64 {
-        let change = self.amount.min(room.max(0));
-        if change == 0 || interval * self.ticks <= wait {
-            return 0;
-        }
-        self.amount = 0;
-        change
+    pub(crate) fn take_lasting(&mut self, wait: Duration, interval: Duration) -> i64 {
+        if self.amount != 0 && interval * self.ticks > wait { std::mem::take(&mut self.amount) } else { 0 }
     }
 }

@@ -11,6 +11,7 @@ use crate::quota::Timestamp;
 /// The other pods that may hold rights: those that are neither gone nor skipped, and those that are still leaving.
 #[derive(Debug, Default)]
 pub(crate) struct CountedPods {
+    /// From the oldest.
     pub(crate) peers: Vec<CountedPeer>,
     /// The number of listed addresses that have not replied.
     addresses: u64,
@@ -53,10 +54,10 @@ impl CountedPods {
         self.peers.is_empty() && self.addresses == 0
     }
 
-    /// Adds up the rights of all pods. A pod without a reliable row may hold an equal part of `capacity`.
+    /// Adds the peers' rights to this replica's. A pod without a reliable row may hold an equal part of `capacity`.
     pub(crate) fn holdings<'a>(
         &self,
-        own: Holding,
+        mut holdings: Holdings,
         capacity: u64,
         row_of: impl Fn(&CountedPeer) -> Option<&'a PeerRow>,
     ) -> Holdings {
@@ -64,7 +65,6 @@ impl CountedPods {
         // The limit is divided among this replica, the peers that stay and the addresses that have not replied.
         let equal_part = capacity / (1 + staying + self.addresses);
 
-        let mut holdings = Holdings::of_own(own);
         let mut unknown_pods = self.addresses;
         let mut published = 0;
         for peer in &self.peers {

@@ -3,14 +3,13 @@
 //! The *gap* is what the known usage leaves of a window, less what the pods that count would hold without their parts of
 //! it. It is negative if rights exist twice. Spending, lending and taking a part do not change it.
 
-use crate::membership::share::share_by_rank;
 use crate::quota::Quota;
 
 /// A gap of less than one part in this many of the capacity is not taken over.
 const RESOLUTION: u64 = 100;
 
 /// What one pod has published about its unspent rights.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Holding {
     /// It includes the part, and is negative for a debt.
     pub(crate) balance: i64,
@@ -19,38 +18,37 @@ pub(crate) struct Holding {
 }
 
 /// The unspent rights of the pods that count.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(crate) struct Holdings {
     /// The sum of the published balances.
     balances: i128,
-    /// The sum of the published parts.
-    parts: i128,
     own_debt: i128,
     peers_debts: i128,
-    /// How many peers follow the gap, and how many of them are older than this replica.
-    followers: u64,
-    older_followers: u64,
+    /// The parts of the pods that follow the gap, from the oldest pod.
+    parts: Vec<i64>,
+    /// The position of this replica in `parts`.
+    own: usize,
     /// What the pods may hold beyond what they have published.
     pub(crate) assumed: i128,
 }
 
 impl Holdings {
-    pub(crate) fn of_own(own: Holding) -> Self {
-        Self {
-            balances: own.balance.into(),
-            parts: own.part.unwrap_or(0).into(),
-            own_debt: -i128::from(own.balance.min(0)),
-            ..Self::default()
-        }
+    pub(crate) fn of_own(balance: i64, part: i64) -> Self {
+        let own_debt = -i128::from(balance.min(0));
+        Self { balances: balance.into(), own_debt, peers_debts: 0, parts: vec![part], own: 0, assumed: 0 }
     }
 
+    /// Adds a peer. Call it for each, from the oldest.
     pub(crate) fn add_peer(&mut self, peer: Holding, is_older: bool) {
         self.balances += i128::from(peer.balance);
         self.peers_debts -= i128::from(peer.balance.min(0));
-        if let Some(part) = peer.part {
-            self.parts += i128::from(part);
-            self.followers += 1;
-            self.older_followers += u64::from(is_older);
+
+        let Some(part) = peer.part else { return };
+        if is_older {
+            self.parts.insert(self.own, part);
+            self.own += 1;
+        } else {
+            self.parts.push(part);
         }
     }
 
@@ -59,9 +57,39 @@ impl Holdings {
         self.peers_debts.min(Quota::MAX_AMOUNT.into()) as u64
     }
 
-    /// Returns this replica's part of a gap.
+    fn taken(&self) -> i64 {
+        self.parts.iter().sum()
+    }
+
+    /// Returns this replica's part once the parts add up to `gap`. Either the smallest parts rise to one level, or the
+    /// largest fall to one. So no pod takes what another has yet to give up, and they can act in any order.
     fn own_part(&self, gap: i64) -> i64 {
-        gap.signum() * share_by_rank(gap.unsigned_abs(), 1 + self.followers, self.older_followers) as i64
+        // A fall is a rise of the negated parts.
+        let sign = if gap < self.taken() { -1 } else { 1 };
+        let mut ascending = Vec::from_iter(self.parts.iter().map(|part| sign * part));
+        ascending.sort_unstable();
+
+        // Leave out the largest part for as long as it is above the level that the rest would give.
+        let mut rest = sign * gap;
+        while let Some(largest) = ascending.last().filter(|largest| **largest > rest.div_euclid(ascending.len() as i64))
+        {
+            rest -= largest;
+            ascending.pop();
+        }
+        let level = rest.div_euclid(ascending.len() as i64);
+        let remainder = rest.rem_euclid(ascending.len() as i64);
+
+        let own = sign * self.parts[self.own];
+        if own > level {
+            return sign * own;
+        }
+
+        // The oldest of the pods that move get the remainder.
+        let rank = self.parts[..self.own].iter().filter(|part| sign * **part <= level).count() as i64;
+        let part = sign * (level + i64::from(rank < remainder));
+
+        // Only a faulty peer's part can call for more.
+        part.clamp(-(Quota::MAX_AMOUNT as i64), Quota::MAX_AMOUNT as i64)
     }
 }
 
@@ -106,8 +134,7 @@ impl Window {
 
     /// Returns how much of the gap the pods have yet to take.
     pub(crate) fn untaken(&self) -> u64 {
-        let untaken = i128::from(self.certain_gap()) - self.holdings.parts;
-        untaken.clamp(0, self.released.into()) as u64
+        (self.certain_gap() - self.holdings.taken()).clamp(0, self.released as i64) as u64
     }
 
     /// Returns the gap if the pods hold all that they may.
@@ -121,7 +148,7 @@ impl Window {
     /// Returns the gap if the pods hold `unpublished` beyond their balances. If what is left is only known within
     /// bounds, it is the value nearest to zero.
     fn gap(&self, unpublished: i128) -> i64 {
-        let held = self.holdings.balances - self.holdings.parts + unpublished;
+        let held = self.holdings.balances - i128::from(self.holdings.taken()) + unpublished;
         let gap = held.max(self.least_left()).min(self.most_left()) - held;
 
         // Only a small positive gap is ignored. Rights that exist twice count however few they are.
@@ -179,7 +206,7 @@ mod tests {
 
     /// Returns a window with a refill of 100 for each slice, as the pod at position `me` sees it.
     fn view(usage: &[u64], pods: &[Holding], me: usize) -> Window {
-        let mut holdings = Holdings::of_own(pods[me]);
+        let mut holdings = Holdings::of_own(pods[me].balance, pods[me].part.unwrap_or(0));
         for (position, peer) in pods.iter().enumerate().filter(|(position, _)| *position != me) {
             holdings.add_peer(*peer, position < me);
         }
@@ -213,6 +240,14 @@ mod tests {
     }
 
     #[test]
+    fn new_pod_leaves_a_gap_that_is_taken_as_it_is() {
+        let pods = [(35, 20), (35, 20), (0, 0)].map(|(balance, part)| Holding { balance, part: Some(part) });
+        assert_eq!([0, 1, 2].map(|me| view(&[30], &pods, me).part_bounds().most), [20, 20, 0]);
+        assert_eq!([0, 1, 2].map(|me| view(&[5], &pods, me).part_bounds().most), [22, 22, 21]);
+        assert_eq!([0, 1, 2].map(|me| view(&[45], &pods, me).part_bounds().most), [12, 13, 0]);
+    }
+
+    #[test]
     fn incomplete_usage_counts_as_the_whole_amount() {
         let mut bucket = window(&[10, 0, 250], &[0]);
         bucket.usage[1].is_incomplete = true;
@@ -243,7 +278,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever the pods have done before, one round on the same rows leaves them what is left, and no more.
+        /// Whatever the pods have done before, one round leaves them what is left and no more, in whichever order they act.
         #[test]
         fn pods_with_the_same_rows_can_spend_at_most_what_is_left(
             used in 0..200_u64,
@@ -256,6 +291,12 @@ mod tests {
                 Holding { balance: pods[me].balance - before + part, part: Some(part) }
             };
             let after = Vec::from_iter((0..pods.len()).map(|me| follow(&pods, me)));
+
+            let mut in_turn = pods.clone();
+            for me in (0..pods.len()).rev() {
+                in_turn[me] = follow(&in_turn, me);
+            }
+            prop_assert_eq!(&in_turn, &after);
 
             let spendable = |me: usize| after[me].balance - view(&[used], &after, me).holdings.peers_debts() as i64;
             let left = 100 - used as i64;

@@ -55,7 +55,7 @@ impl PeerRow {
             refunded: row.refunded.min(MAX_COUNTER),
             spendable: row.spendable.clamp(-most, most),
             has_part: row.part.is_some(),
-            part: row.part.unwrap_or(0).clamp(-(Quota::MAX_AMOUNT as i64), most),
+            part: row.part.unwrap_or(0).clamp(-(Quota::MAX_AMOUNT as i64), Quota::MAX_AMOUNT as i64),
             demand: hint(row.demand),
             typical: hint(row.typical),
             changed: 0,
