@@ -355,6 +355,7 @@ prop_compose! {
         replica in prop_oneof![Just(SENDER.bits()), Just(8), any::<u128>()],
         numbers: [u64; 6],
         spendable: i64,
+        part: Option<i64>,
         is_settled: bool,
         given in proptest::collection::vec((any::<u128>(), any::<u64>()), 0..=Row::MAX_GIVEN),
     ) -> Message {
@@ -364,7 +365,7 @@ prop_compose! {
         let given = given.into_iter().map(|(id, amount)| (ReplicaId::from_bits(id), amount)).collect();
         let window = WindowId::starting(Timestamp::from_unix_ms(window));
         let replica = ReplicaId::from_bits(replica);
-        Message::Row(Row { replica, key, window, version, reserved, refunded, given, is_settled, spendable, demand, typical })
+        Message::Row(Row { replica, key, window, version, reserved, refunded, given, is_settled, spendable, part, demand, typical })
     }
 }
 

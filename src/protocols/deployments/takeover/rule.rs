@@ -155,8 +155,9 @@ impl Window {
         if (0..i128::from(self.usable / RESOLUTION)).contains(&gap) {
             return 0;
         }
-        // After an amount was lowered, the pods can hold many times the new one.
-        gap.clamp(-i128::from(Quota::MAX_AMOUNT), self.released.into()) as i64
+        // A gap can exceed the amount, because parts that were lent can be lost again. Only a faulty peer reaches this bound.
+        let most = i128::from(Quota::MAX_AMOUNT);
+        gap.clamp(-most, most) as i64
     }
 
     fn is_bucket(&self) -> bool {
@@ -302,9 +303,7 @@ mod tests {
             let left = 100 - used as i64;
             prop_assert!((0..after.len()).map(|me| spendable(me).max(0)).sum::<i64>() <= left.max(0));
 
-            // No gap is larger than the window.
-            let parts: i64 = after.iter().filter_map(|pod| pod.part).sum();
-            prop_assert!(parts == 100 || after.iter().map(|pod| pod.balance).sum::<i64>() == left);
+            prop_assert_eq!(after.iter().map(|pod| pod.balance).sum::<i64>(), left);
             prop_assert!((0..after.len()).all(|me| follow(&after, me).part == after[me].part), "a second round changed a part");
         }
 

@@ -14,10 +14,19 @@ use crate::quota::Timestamp;
 /// How often a replica checks whether an unreachable holder is back.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
+/// How many checks in a row report to a holder that is back, because nothing acknowledges a report.
+const REPORTS: u8 = 3;
+
+/// The accounts that have received rights without one holder's knowledge.
+#[derive(Debug, Default)]
+struct Missed {
+    names: BTreeSet<AccountKey>,
+    reports_left: u8,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct StandIn {
-    /// For each holder, the accounts that have received rights without its knowledge.
-    missed: BTreeMap<ReplicaId, BTreeSet<AccountKey>>,
+    missed: BTreeMap<ReplicaId, Missed>,
     pub(super) check_at: Option<Timestamp>,
 }
 
@@ -39,7 +48,9 @@ impl StandIn {
     }
 
     fn record_missed(&mut self, holder: ReplicaId, name: AccountKey, now: Timestamp) {
-        self.missed.entry(holder).or_default().insert(name);
+        let missed = self.missed.entry(holder).or_default();
+        missed.names.insert(name);
+        missed.reports_left = REPORTS;
         self.check_at.get_or_insert(now.plus(CHECK_INTERVAL));
     }
 }
@@ -51,14 +62,15 @@ impl Accounts {
             return;
         }
 
-        for (holder, mut names) in std::mem::take(&mut self.stand_in.missed) {
+        for (holder, Missed { mut names, mut reports_left }) in std::mem::take(&mut self.stand_in.missed) {
             // The rights of a window that has ended no longer matter. The set is sorted by window.
             while names.first().is_some_and(|name| name.start < self.current.start()) {
                 names.pop_first();
             }
 
             if fleet.is_reachable(holder) {
-                for name in names.into_iter().filter(|name| fleet.primary(name.caller, name.start) == holder) {
+                reports_left -= 1;
+                for name in names.iter().copied().filter(|name| fleet.primary(name.caller, name.start) == holder) {
                     let Some(account) = self.accounts.get_mut(name) else { continue };
                     let index = account.index_of(holder);
                     let left = account.spendable(name.start);
@@ -68,8 +80,10 @@ impl Accounts {
                         self.send(name, index, CallerOp::Return { left }, fleet);
                     }
                 }
-            } else if !names.is_empty() {
-                self.stand_in.missed.insert(holder, names);
+            }
+
+            if reports_left > 0 && !names.is_empty() {
+                self.stand_in.missed.insert(holder, Missed { names, reports_left });
             }
         }
 

@@ -96,6 +96,29 @@ fn primary_finds_the_rights_that_a_stand_in_has_fetched_for_a_peer() {
 }
 
 #[test]
+fn returned_primary_finds_a_loan_although_the_first_report_is_lost() {
+    let mut world = World::new(3, 100);
+    let order = world.order(CALLER);
+    let primary = order[0];
+    let requester = order[2];
+    for other in [order[1], requester] {
+        world.partitions.push((primary.min(other), primary.max(other)));
+    }
+    world.request(requester, CALLER, 1, WAIT);
+    world.deliver_all();
+
+    world.partitions.clear();
+    world.wait(100);
+    assert!(!std::mem::take(&mut world.messages).is_empty(), "no report was sent");
+    world.wait(100);
+    world.deliver_all();
+
+    world.request(primary, CALLER, 90, WAIT);
+    world.deliver_all();
+    assert_eq!(world.decided, [Ok(()), Ok(())]);
+}
+
+#[test]
 fn lost_rights_are_taken_over_after_a_transfer_between_two_peers() {
     let mut chain = Chain::new();
     assert!(chain.admits(chain.requester, 50));
