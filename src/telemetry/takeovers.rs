@@ -18,7 +18,7 @@ pub(crate) struct Takeovers {
 
 impl Takeovers {
     pub(super) fn register(&self, registry: &mut Registry, status: &Status) {
-        let help = "Units that this pod has issued again because no pod held them. `cause` is `lost_pod`, `restart` or \
+        let help = "Units that this pod has taken over because no pod held them. `cause` is `lost_pod`, `restart` or \
              `reload`. `deployment` is empty for callers' limits. A bucket's unspent tokens count again in each slice";
         let taken_over = counters(registry, "taken_over", help);
         let add = |deployment: &str, unit: Unit, cause: Cause, amount: u64| {

@@ -561,6 +561,6 @@ mod tests {
     #[test]
     fn regression_seeds_keep_their_plans() {
         assert_eq!(hash_of_plans("life-outages"), 5_361_898_807_941_836_128);
-        assert_eq!(hash_of_plans("life-overloads"), 0);
+        assert_eq!(hash_of_plans("life-overloads"), 2_314_518_165_782_579_092);
     }
 }

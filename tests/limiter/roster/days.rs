@@ -155,12 +155,12 @@ fn leaving_pod_passes_on_usage_whose_rows_were_lost() {
 }
 
 #[test]
-fn raise_applies_at_once_and_a_cut_once_every_pod_has_it() {
-    for (amount, left) in [(90_000, 89_700), (1_000, 700), (200, 0)] {
+fn each_pod_applies_a_new_amount_to_its_part_of_the_day() {
+    for (amount, left) in [(90_000, 89_700), (1_200, 900), (240, 0)] {
         let mut fleet = running(Fleet::new(day(9_000), START));
         fleet.reload(0, [day(amount)]);
         fleet.run(PROMISED);
-        assert_eq!(fleet.rights(START - 1_000 * MINUTE), amount.max(9_000));
+        assert_eq!(fleet.rights(START - 1_000 * MINUTE), (amount + 2 * 9_000) / 3);
         reload(&mut fleet, day(amount));
         assert!(fleet.pods.iter().all(|pod| pod.handle.standings()[0].limit == amount));
         assert_eq!(fleet.drain_all(1), left);

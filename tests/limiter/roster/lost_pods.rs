@@ -164,14 +164,14 @@ fn returned_pod_drops_its_reclaimed_share() {
 }
 
 #[test]
-fn returned_pod_lends_no_reclaimed_refills_of_a_bucket() {
+fn reclaimed_refills_of_a_bucket_are_removed_after_a_return() {
     let levels = [false, true].map(|is_cut| {
         let mut pods = Pods::new(LostPods::Reclaim, short().bucket(LIMIT), 3);
         is_cut.then(|| pods.cut_off(2));
         pods.run(25);
         pods.fleet.cut.clear();
-        pods.run(1);
-        pods.fleet.pods[1].drain(100) + pods.spend(0)
+        pods.run(5);
+        pods.fleet.pods[1].drain(100) + pods.spend(0) + pods.spend(2)
     });
     assert!(levels[0] > LIMIT / 2 && levels[1].abs_diff(levels[0]) <= 100, "{levels:?}");
 }

@@ -290,9 +290,8 @@ fn pods_that_meet_again_keep_one_copy_of_a_minute() {
         pods.run(60);
         pods.spend();
 
-        // A majority has divided the whole minute, so what the third pod spent while it was cut off is spent again.
         pods.fleet.cut.clear();
-        assert_eq!(pods.drain(), LIMIT - 2 * LIMIT / 10, "{size} pods");
+        assert_eq!(pods.drain(), LIMIT - size as u64 * LIMIT / 10, "{size} pods");
     }
 }
 
@@ -311,7 +310,8 @@ fn two_sites_that_meet_again_never_hold_a_third_copy() {
             pods.fleet.run(ticks);
 
             let admitted = pods.fleet.drain_all(10);
-            assert!((LIMIT * 9 / 10..=2 * LIMIT).contains(&admitted), "{admitted} of {quota} after {ticks} ticks");
+            let whole = quota.largest_claim();
+            assert!((whole * 9 / 10..=2 * whole).contains(&admitted), "{admitted} of {quota} after {ticks} ticks");
         }
     }
 }

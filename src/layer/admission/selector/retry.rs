@@ -42,14 +42,16 @@ pub(super) fn correct(denied: &mut Denied, deployment: &Deployment, handle: &Han
                 prospects.queued.amount(unit).saturating_sub(unused(prospects.queued_without_estimate.amount(unit)));
             let queued = prospects.queued.with(unit, queued);
 
-            // Any pod can fetch a peer's refunds. The peers' reports show their reservations, except for the newest,
-            // which the quota that they have fetched from this pod (`lent`) may cover.
-            let at_peers = prospects.busy_peers.refunds_to_come(unused_ratio).max(unused(prospects.lent));
+            // `back` is the sum of the expected refunds, and `lent` is the quota that peers have fetched from this pod.
+            // Any pod can fetch a peer's refunds, so this one can also expect an equal part of the whole fleet's.
+            let here = outlook.back.amount(unit);
+            let in_fleet = here.saturating_add(prospects.busy_peers.refunds_to_come(unused_ratio));
+            let with_peers = here.saturating_add(unused(prospects.lent)).max(in_fleet / handle.pods().max(1) as u64);
 
             // A small unused part may only be an error of the estimate, and the peers' requests may have ended.
-            let at_peers = if usage <= claim / 2 { at_peers } else { 0 };
-            // `back` is the sum of the expected refunds.
-            outlook.back = outlook.back.with(unit, outlook.back.amount(unit).saturating_add(at_peers));
+            if usage <= claim / 2 {
+                outlook.back = outlook.back.with(unit, with_peers);
+            }
             // As in a burst, a claim need not fit one pod's share, because the peers get refunds too.
             if handle.pods() > 1 && claim > unused(standing.limit / handle.pods() as u64) {
                 outlook.claim = outlook.claim.with(unit, usage);

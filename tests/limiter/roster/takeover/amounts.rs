@@ -92,14 +92,14 @@ fn refund_is_not_spent_while_the_usage_exceeds_a_lowered_day() {
 }
 
 #[test]
-fn lowered_day_waits_for_every_pod() {
+fn day_that_most_pods_have_lowered_lies_between_both_amounts() {
     let (small, large) = small_and_large().next().unwrap();
     let mut pods = Pods::new(large, 3).with_state("waits").started();
     pods.take(SPENT);
     pods.restart_all(true);
     pods.fleet.reload(3, [small]);
     pods.fleet.reload(4, [small]);
-    assert_left(&mut pods, large, "");
+    assert_eq!(pods.drain(), (2 * small.amount() + large.amount()) / 3 - SPENT);
 }
 
 #[test]
@@ -180,12 +180,12 @@ fn reverted_raise_of_a_bucket_is_taken_back_without_the_pod_that_issued_it() {
 }
 
 #[test]
-fn lowered_bucket_keeps_the_tokens_that_it_has_saved() {
+fn lowered_bucket_loses_the_tokens_above_its_capacity() {
     let (small, large) = small_and_large().nth(2).unwrap();
     for size in [1, 3] {
         let mut pods = Pods::new(large, size).started();
         pods.take(SPENT);
         pods.edit(small, Method::Reload);
-        assert_left(&mut pods, large, &format!("{size} pods"));
+        assert_left(&mut pods, small, &format!("{size} pods"));
     }
 }
