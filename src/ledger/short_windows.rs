@@ -77,6 +77,7 @@ impl Ledger {
             (is_handing_off || is_awaited) && self.fleet.is_reachable(id, now)
         });
 
+        fleet.last_change = self.deployments.takeovers.last_change;
         fleet.round_trip = self.fleet.slowest_link(now);
         fleet.inherit(Arc::clone(self.mailbox.seats()), self.mailbox.leaving().cloned());
         fleet

@@ -233,7 +233,9 @@ impl Fleet {
     /// Rule 1: in each window, and in each interval of a bucket, `used <= allowed + forgotten + doubled`.
     pub(crate) fn check_usage(&self, limit: &Limit) -> Result<(), Violation> {
         let may_exceed = self.whole_limit_from.is_some();
-        let forgotten = if may_exceed { self.forgotten(limit) } else { Vec::new() };
+        // With either preset, a budget depends on one copy of its usage.
+        let may_forget = may_exceed || limit.is_callers_long_window();
+        let forgotten = if may_forget { self.forgotten(limit) } else { Vec::new() };
         let cuts = if may_exceed { &self.cuts[..] } else { &[] };
         let is_bucket = matches!(limit.shape, Shape::Bucket { .. });
 
@@ -346,6 +348,11 @@ impl Fleet {
         let may_take_over = !lacks_link && (2 * reachable > members || (members == 2 && owners == 1));
         if may_take_over && has_lenders && self.whole_limit_from.is_some_and(|from| from <= start) {
             return Some(if limit.is_callers_long_window() { owners as f64 / members as f64 } else { 1.0 });
+        }
+
+        // A pod that starts in a minority cannot learn which requests are running.
+        if limit.shape == Shape::InFlight && !has_met_all(&request.pod) && 2 * reachable <= members {
+            return None;
         }
 
         // Without a takeover, only the shares of windows that began in calm can be counted on.

@@ -43,10 +43,14 @@ pub(super) fn correct(denied: &mut Denied, deployment: &Deployment, handle: &Han
             let queued = prospects.queued.with(unit, queued);
 
             // `back` is the sum of the expected refunds, and `lent` is the quota that peers have fetched from this pod.
-            // Any pod can fetch a peer's refunds, so this one can also expect an equal part of the whole fleet's.
             let here = outlook.back.amount(unit);
+            let mut with_peers = here.saturating_add(unused(prospects.lent));
+
+            // Any pod can fetch a peer's refunds. If the fleet's make room for the claim, this pod expects an equal part.
             let in_fleet = here.saturating_add(prospects.busy_peers.refunds_to_come(unused_ratio));
-            let with_peers = here.saturating_add(unused(prospects.lent)).max(in_fleet / handle.pods().max(1) as u64);
+            if in_fleet.saturating_add(standing.spendable + standing.margin_reachable) >= claim {
+                with_peers = with_peers.max(in_fleet / handle.pods().max(1) as u64);
+            }
 
             // A small unused part may only be an error of the estimate, and the peers' requests may have ended.
             if usage <= claim / 2 {

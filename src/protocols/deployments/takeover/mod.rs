@@ -45,7 +45,7 @@ pub(crate) struct Takeover {
 /// A change of the part that the rows call for. It has to last, because a late row looks the same.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct PendingChange {
-    /// The value nearest to zero that the change has had since it last changed its sign.
+    /// The lowest value that the change has had since it last changed its sign: the smallest rise, or the largest fall.
     pub(crate) amount: i64,
     /// For how many ticks it has had that sign.
     pub(crate) ticks: u32,
@@ -57,9 +57,8 @@ impl PendingChange {
         let change = part.max(bounds.least).min(bounds.most) - part;
         if change.signum() != self.amount.signum() {
             *self = Self { amount: change, ticks: 0 };
-        } else if change.abs() < self.amount.abs() {
-            self.amount = change;
         }
+        self.amount = self.amount.min(change);
         self.ticks = self.ticks.wrapping_add(1);
     }
 

@@ -237,8 +237,11 @@ impl Accounts {
         let to = account.others[index].id;
         let mut own = account.usage_to_report(name.start, fleet);
         // Rights on their way to a third replica are in no other report, and a takeover would issue them again.
+        // Neither are those that this replica is about to take over.
         if fleet.allows_takeover && kind != Kind::Summary {
-            own.left = own.left.saturating_add(account.in_transit(index, fleet.round_trip, self.now));
+            let in_transit = account.in_transit(index, fleet.round_trip, self.now);
+            let missing = account.reports.as_ref().map_or(0, |reports| reports.missing);
+            own.left = own.left.saturating_add(in_transit).saturating_add(missing);
         }
 
         let key = Key { quota: self.key.quota.with_amount(account.limit), ..self.key };
