@@ -48,7 +48,9 @@ pub(super) fn correct(denied: &mut Denied, deployment: &Deployment, handle: &Han
 
             // Any pod can fetch a peer's refunds. If the fleet's make room for the claim, this pod expects an equal part.
             let in_fleet = here.saturating_add(prospects.busy_peers.refunds_to_come(unused_ratio));
-            if in_fleet.saturating_add(standing.spendable + standing.margin_reachable) >= claim {
+            let unspent = standing.spendable + standing.margin_reachable;
+            let fits_fleet = in_fleet.max(with_peers).saturating_add(unspent) >= claim;
+            if fits_fleet {
                 with_peers = with_peers.max(in_fleet / handle.pods().max(1) as u64);
             }
 
@@ -57,7 +59,7 @@ pub(super) fn correct(denied: &mut Denied, deployment: &Deployment, handle: &Han
                 outlook.back = outlook.back.with(unit, with_peers);
             }
             // As in a burst, a claim need not fit one pod's share, because the peers get refunds too.
-            if handle.pods() > 1 && claim > unused(standing.limit / handle.pods() as u64) {
+            if fits_fleet && handle.pods() > 1 && claim > unused(standing.limit / handle.pods() as u64) {
                 outlook.claim = outlook.claim.with(unit, usage);
             }
 
