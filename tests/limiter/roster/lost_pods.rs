@@ -164,16 +164,20 @@ fn returned_pod_drops_its_reclaimed_share() {
 }
 
 #[test]
-fn reclaimed_refills_of_a_bucket_are_removed_after_a_return() {
-    let levels = [false, true].map(|is_cut| {
+fn refills_that_a_cut_has_doubled_last_at_most_a_window() {
+    let level = |is_cut: bool, after_return_ms: u64| {
         let mut pods = Pods::new(LostPods::Reclaim, short().bucket(LIMIT), 3);
         is_cut.then(|| pods.cut_off(2));
         pods.run(25);
         pods.fleet.cut.clear();
-        pods.run(5);
+        pods.run(after_return_ms as usize / 1_000);
         pods.fleet.pods[1].drain(100) + pods.spend(0) + pods.spend(2)
-    });
-    assert!(levels[0] > LIMIT / 2 && levels[1].abs_diff(levels[0]) <= 100, "{levels:?}");
+    };
+
+    let full = level(false, 1_000);
+    assert!(full > LIMIT / 2);
+    assert!((full - 100..=full * 4 / 3 + 100).contains(&level(true, 1_000)));
+    assert!(level(true, 5_000 + WINDOW).abs_diff(full) <= 100);
 }
 
 #[test]
