@@ -328,9 +328,11 @@ impl Ledger {
     /// It is not ready while it is leaving, declared dead, cut off from all peers since its start, or still learning
     /// where callers' quota is held, nor while most replicas show that its time is wrong.
     pub fn is_ready(&self, now: Timestamp) -> bool {
+        let awaits_debts = self.fleet.roster.has_joined() && self.deployments.may_hold_taken_rights(&self.fleet);
+
         !self.fleet.roster.is_leaving()
             && !self.deployments.awaits_history(&self.fleet, now)
-            && !(self.fleet.roster.has_joined() && self.deployments.may_hold_taken_rights(&self.fleet))
+            && !awaits_debts
             && !self.fleet.roster.is_declared_gone()
             && !self.fleet.clocks.is_outvoted
             && !self.fleet.roster.is_isolated(now)
