@@ -18,16 +18,19 @@ impl World {
         }
     }
 
-    /// Returns the usage that a pod is told when a response ends.
+    /// Returns the usage with which a pod settles a response.
     pub(super) fn settled_amount(&self, call: Call) -> u64 {
         if self.options.canary == Some(Canary::RefundDropped) { call.used().max(call.cost) } else { call.used() }
     }
 
     /// Returns whether a budget has room if only the usage on the request's side of a cut counts.
     fn fits_own_side(&self, call: Call) -> bool {
-        let is_cut_off = |pod: usize| self.links.cut_off.contains(&self.replicas[pod].slot);
-        let Some(cut) = self.life.record.cuts.last().filter(|_| !self.links.cut_off.is_empty()) else { return false };
+        let Some(cut) = self.life.record.cuts.last() else { return false };
+        if self.links.cut_off.is_empty() {
+            return false;
+        }
 
+        let is_cut_off = |pod: usize| self.links.cut_off.contains(&self.replicas[pod].slot);
         let requests = self.life.record.requests.get(&(call.limit, call.caller)).into_iter().flatten();
         let began = self.since_epoch(cut.lasts.start);
         let known = requests.filter(|it| it.decided < began || is_cut_off(it.pod) == is_cut_off(call.replica));

@@ -9,7 +9,7 @@ use std::time::Duration;
 use self::rule::PartBounds;
 use crate::quota::Timestamp;
 
-/// What tells this replica whether the fleet has changed.
+/// The state from which this replica detects that the fleet has changed.
 #[derive(Debug, Default)]
 pub(crate) struct Takeovers {
     /// When a pod last started, stopped, was skipped or restored, or was silent while it counted.
