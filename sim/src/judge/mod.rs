@@ -345,7 +345,8 @@ impl Fleet {
 
         // The pod at the other end keeps its quota, because the others still hear it.
         let lacks_link = broken_link.is_some_and(|link| link.addresses.contains(&self.pods[request.pod].address));
-        let may_take_over = !lacks_link && (2 * reachable > members || (members == 2 && owners == 1));
+        let is_hindered = lacks_link || broken_link.is_some_and(|link| self.interrupts_takeover(link));
+        let may_take_over = !is_hindered && (2 * reachable > members || (members == 2 && owners == 1));
         if may_take_over && has_lenders && self.whole_limit_from.is_some_and(|from| from <= start) {
             return Some(if limit.is_callers_long_window() { owners as f64 / members as f64 } else { 1.0 });
         }
@@ -363,6 +364,12 @@ impl Fleet {
         };
         let began = start.min(request.sent - limit.other_window);
         (began >= calm_from && owned > 0.0).then_some(owned)
+    }
+
+    /// Returns whether a link breaks so soon after another event that the takeover for that event may be unfinished.
+    fn interrupts_takeover(&self, link: &BrokenLink) -> bool {
+        let previous = self.events().into_iter().rfind(|event| *event < link.lasts.start);
+        previous.is_some_and(|event| link.lasts.start < event + self.recovery + self.skew)
     }
 
     /// Returns the earliest time whose usage can have been charged to the quota that a request needs.
