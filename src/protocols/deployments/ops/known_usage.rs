@@ -56,14 +56,25 @@ impl Deployments {
             own.saturating_add(in_history.max(in_rows))
         };
 
+        let refunded_by_older = |newest: Timestamp| {
+            let Some(account) = account else { return 0 };
+            let own = if me.started() <= newest { account.usage(&state.ring).refunded } else { 0 };
+            let rows = account.peers.values().filter(|row| self.actors.id_of(row.peer).started() <= newest);
+            rows.map(|row| row.refunded).fold(own, u64::saturating_add)
+        };
+
         let mut used = used_by_newer(Timestamp::ZERO);
+        let mut least_used = used;
         // A total is the fleet's usage as stored in a state file, and covers the replicas that started up to `newest`.
         // Totals overlap each other, so take the largest. Only replicas that started after a total are added to it.
         for total in history.totals(named).filter(|total| *total != Total::UNRECORDED) {
-            used = used.max(total.used.saturating_add(used_by_newer(total.newest)));
+            let with_newer = total.used.saturating_add(used_by_newer(total.newest));
+            used = used.max(with_newer);
+            least_used = least_used.max(with_newer.saturating_sub(refunded_by_older(total.newest)));
         }
 
-        KnownUsage { used, is_incomplete: self.is_unrecorded(fleet, key, window) || self.is_usage_lost(key, window) }
+        let is_incomplete = self.is_unrecorded(fleet, key, window) || self.is_usage_lost(key, window);
+        KnownUsage { used, maybe_refunded: used - least_used, is_incomplete }
     }
 
     /// Returns whether some usage of a window or slice is in no record, and never will be.

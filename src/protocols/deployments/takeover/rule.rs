@@ -106,6 +106,14 @@ pub(crate) struct KnownUsage {
     pub(crate) used: u64,
     /// Whether there may be more usage, of which no record exists. The whole amount then counts as used.
     pub(crate) is_incomplete: bool,
+    /// The part of `used` that may have been refunded since it was stored in a state file.
+    pub(crate) maybe_refunded: u64,
+}
+
+impl KnownUsage {
+    fn least(self) -> u64 {
+        self.used - self.maybe_refunded
+    }
 }
 
 /// What one replica knows about the running window of a quota.
@@ -137,11 +145,13 @@ impl Window {
         (self.certain_gap() - self.holdings.taken()).clamp(0, self.released as i64) as u64
     }
 
-    /// Returns the gap if the pods hold all that they may.
+    /// Returns the gap if the pods hold all that they may, and have refunded none of the stored usage.
     fn certain_gap(&self) -> i64 {
+        let Holdings { own_debt, peers_debts, assumed, .. } = self.holdings;
+        let assumed = assumed + self.usage.iter().map(|usage| i128::from(usage.maybe_refunded)).sum::<i128>();
+
         // A window's usage includes its debts. A bucket's debts can be older than its slices and must not be forgiven,
         // so they count as held instead of owed.
-        let Holdings { own_debt, peers_debts, assumed, .. } = self.holdings;
         self.gap(if self.is_bucket() { assumed + 2 * (own_debt + peers_debts) } else { assumed })
     }
 
@@ -172,7 +182,7 @@ impl Window {
         let mut used = 0;
         let mut least = i128::MIN;
         for (usage, count) in self.usage.iter().zip(1..) {
-            used += i128::from(if usage.is_incomplete { usage.used.max(self.amount) } else { usage.used });
+            used += i128::from(if usage.is_incomplete { usage.least().max(self.amount) } else { usage.least() });
 
             // Refills that have repaid a debt look lost, so only a period with a change counts.
             if count > self.unchanged_slices || count == slices {
@@ -189,7 +199,7 @@ impl Window {
         let mut level = i128::from(self.released);
         let mut most = level;
         for usage in &self.usage {
-            level -= i128::from(usage.used);
+            level -= i128::from(usage.least());
             most = most.min(level);
             level += i128::from(self.amount);
         }
@@ -213,7 +223,7 @@ mod tests {
         }
 
         let released = 100 * usage.len() as u64;
-        let usage = usage.iter().map(|used| KnownUsage { used: *used, is_incomplete: false }).collect();
+        let usage = usage.iter().map(|used| KnownUsage { used: *used, ..KnownUsage::default() }).collect();
         Window { amount: 100, released, usable: released, replaced: 0, unchanged_slices: 0, usage, holdings }
     }
 
@@ -238,6 +248,15 @@ mod tests {
         let mut window = window(&[30], &[20, 10]);
         window.holdings.assumed = 30;
         assert_eq!(window.part_bounds(), PartBounds { least: 5, most: 20 });
+    }
+
+    #[test]
+    fn stored_usage_that_may_be_refunded_neither_raises_nor_lowers_a_part() {
+        // The whole window was reserved when the total was stored, and the pods have since refunded 20 of at most 30.
+        let mut window = window(&[100], &[10, 10]);
+        window.usage[0].maybe_refunded = 30;
+        let PartBounds { least, most } = window.part_bounds();
+        assert!((least..=most).contains(&0), "the part must stay at 0, but is moved into {least}..={most}");
     }
 
     #[test]
