@@ -233,12 +233,17 @@ impl Accounts {
 
     /// Sends a peer this replica's usage or, in a summary, that of all replicas except the peer. Records what was sent.
     fn send_usage(&mut self, name: AccountKey, index: usize, kind: Kind, fleet: &Snapshot) {
+        let may_lead_to_takeover = fleet.allows_takeover && kind != Kind::Summary;
+        if may_lead_to_takeover {
+            self.repeat_unconfirmed_loans(name, index, fleet);
+        }
+
         let Some(account) = self.accounts.get(name) else { return };
         let to = account.others[index].id;
         let mut own = account.usage_to_report(name.start, fleet);
         // Rights on their way to a third replica are in no other report, and a takeover would issue them again.
         // Neither are those that this replica is about to take over.
-        if fleet.allows_takeover && kind != Kind::Summary {
+        if may_lead_to_takeover {
             let in_transit = account.in_transit(index, fleet.round_trip, self.now);
             let missing = account.reports.as_ref().map_or(0, |reports| reports.missing);
             own.left = own.left.saturating_add(in_transit).saturating_add(missing);
@@ -264,6 +269,14 @@ impl Accounts {
         }
 
         self.outbox.push((to, CallerUpdate::report(key, WindowId::starting(name.start), name.caller, kind, usage)));
+    }
+
+    /// Repeats the totals to each silent borrower, in a request for nothing. Its loan is in transit until it replies.
+    fn repeat_unconfirmed_loans(&mut self, name: AccountKey, except: usize, fleet: &Snapshot) {
+        let Some(account) = self.accounts.get(name) else { return };
+        for borrower in account.silent_borrowers(except, fleet, self.now) {
+            self.send_totals(name, borrower, CallerOp::Ask { need: 0, want: 0 }, fleet);
+        }
     }
 
     /// Reports this replica's usage to the primary if it has changed enough. With `may_query`, it also asks for a

@@ -62,6 +62,20 @@ fn rights_in_transit_between_two_peers_are_not_taken_over() {
 }
 
 #[test]
+fn lost_loan_that_its_borrower_no_longer_waits_for_is_spent_only_once() {
+    let mut chain = Chain::new();
+    chain.world.request(chain.requester, CALLER, 50, Duration::from_millis(1));
+    while chain.world.messages.iter().any(|(from, ..)| *from == chain.requester) {
+        chain.world.deliver(0);
+    }
+    chain.world.messages.clear();
+    chain.world.wait(300);
+
+    let is_taken_over = chain.admits(chain.primary, 100);
+    assert_ne!(chain.admits(chain.requester, 50), is_taken_over);
+}
+
+#[test]
 fn rights_that_a_peer_has_passed_on_are_not_taken_over() {
     let mut chain = Chain::new();
     assert!(chain.admits(chain.requester, 10));
