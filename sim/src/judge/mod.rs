@@ -345,7 +345,9 @@ impl Fleet {
 
         // The pod at the other end keeps its quota, because the others still hear it.
         let lacks_link = broken_link.is_some_and(|link| link.addresses.contains(&self.pods[request.pod].address));
-        let is_hindered = lacks_link || broken_link.is_some_and(|link| self.interrupts_takeover(link));
+        // Only the oldest of the pods that started in a short window takes it over, and it can be at either end.
+        let is_unfinished = limit.length() <= MINUTE && broken_link.is_some_and(|link| self.interrupts_takeover(link));
+        let is_hindered = lacks_link || is_unfinished;
         let may_take_over = !is_hindered && (2 * reachable > members || (members == 2 && owners == 1));
         if may_take_over && has_lenders && self.whole_limit_from.is_some_and(|from| from <= start) {
             return Some(if limit.is_callers_long_window() { owners as f64 / members as f64 } else { 1.0 });
@@ -426,16 +428,17 @@ impl Fleet {
     }
 
     /// By default, a new pod is ready after `patience` and the recovery time. After that, it is never unready for longer
-    /// than the recovery time. A pod that starts during a cut and reaches no other may wait for the cut to end.
+    /// than the recovery time. A pod that is cut off from all others in its first seconds may wait for the cut to end.
     pub(crate) fn check_readiness(&self) -> Result<(), Violation> {
         for (number, pod) in self.pods.iter().enumerate() {
             let start = pod.runs.start;
-            let is_alone = !self.running(start).any(|other| other != number && self.can_reach(number, other, start));
-            let cut = self.cuts.iter().find(|cut| is_alone && cut.lasts.contains(&start));
+            let is_alone = |at| !self.running(at).any(|other| other != number && self.can_reach(number, other, at));
+            let is_early = |cut: &&Cut| cut.lasts.start < start + self.recovery && start < cut.lasts.end;
+            let cut = self.cuts.iter().filter(is_early).find(|cut| is_alone(cut.lasts.start.max(start)));
             let joined = (start + self.patience).max(cut.map_or(0, |cut| cut.lasts.end));
 
             for unready in &pod.unready {
-                let due = self.recovery + if unready.start == start { joined } else { unready.start };
+                let due = self.recovery + joined.max(unready.start);
                 if unready.end > due {
                     let text = format!("pod {number} was unready for {} ms", (unready.end - unready.start) / 1_000);
                     return Err(Violation { at: due, rule: "a pod is ready", text });
