@@ -233,8 +233,7 @@ impl Accounts {
 
     /// Sends a peer this replica's usage or, in a summary, that of all replicas except the peer. Records what was sent.
     fn send_usage(&mut self, name: AccountKey, index: usize, kind: Kind, fleet: &Snapshot) {
-        let may_lead_to_takeover = fleet.allows_takeover && kind != Kind::Summary;
-        if may_lead_to_takeover {
+        if kind != Kind::Summary {
             self.repeat_unconfirmed_loans(name, index, fleet);
         }
 
@@ -243,7 +242,7 @@ impl Accounts {
         let mut own = account.usage_to_report(name.start, fleet);
         // Rights on their way to a third replica are in no other report, and a takeover would issue them again.
         // Neither are those that this replica is about to take over.
-        if may_lead_to_takeover {
+        if fleet.allows_takeover && kind != Kind::Summary {
             let in_transit = account.in_transit(index, fleet.round_trip, self.now);
             let missing = account.reports.as_ref().map_or(0, |reports| reports.missing);
             own.left = own.left.saturating_add(in_transit).saturating_add(missing);
@@ -271,12 +270,20 @@ impl Accounts {
         self.outbox.push((to, CallerUpdate::report(key, WindowId::starting(name.start), name.caller, kind, usage)));
     }
 
-    /// Repeats the totals to each silent borrower, in a request for nothing. Its loan is in transit until it replies.
-    fn repeat_unconfirmed_loans(&mut self, name: AccountKey, except: usize, fleet: &Snapshot) {
-        let Some(account) = self.accounts.get(name) else { return };
-        for borrower in account.silent_borrowers(except, fleet, self.now) {
+    /// Repeats the totals to each silent borrower, in a request for nothing. Returns the sum of their unconfirmed loans,
+    /// which count as in transit until the borrowers reply.
+    pub(super) fn repeat_unconfirmed_loans(&mut self, name: AccountKey, except: usize, fleet: &Snapshot) -> u64 {
+        let Some(account) = self.accounts.get(name) else { return 0 };
+        if !self.reports_usage || !fleet.allows_takeover {
+            return 0;
+        }
+
+        let borrowers = account.silent_borrowers(except, fleet, self.now);
+        let loans = borrowers.iter().map(|index| account.others[*index].unconfirmed()).fold(0, u64::saturating_add);
+        for borrower in borrowers {
             self.send_totals(name, borrower, CallerOp::Ask { need: 0, want: 0 }, fleet);
         }
+        loans
     }
 
     /// Reports this replica's usage to the primary if it has changed enough. With `may_query`, it also asks for a
