@@ -156,7 +156,7 @@ These variables have no flag. The config field that each one sets is in parenthe
   QUOTUM_GOSSIP_INTERVAL  How often a pod sends to its peers (gossip.interval) [default: 100ms]
   QUOTUM_FIRST_WINDOW  Whether a new fleet admits requests in its first window (gossip.first_window) [default: admit]
   QUOTUM_ABSENT_FOR    How long a pod must be missing to count as dead (gossip.absent_for) [default: 5m]
-  QUOTUM_LOST_PODS     Set to reclaim or failover to use a silent pod's share (gossip.lost_pods) [default: keep]
+  QUOTUM_LOST_PODS     Set to keep to leave a silent pod's share unused (gossip.lost_pods) [default: failover]
   QUOTUM_ON_SILENCE    What a new pod does if a peer never replies (gossip.on_silence) [default: fair_share]
   QUOTUM_PATIENCE      How long a new pod waits for that reply (gossip.patience) [default: 30s]
   QUOTUM_PODS          Label selector to find pods through the Kubernetes API (gossip.pods) [default: API not used]
