@@ -408,6 +408,13 @@ impl Fleet {
         others.retain(|other| other.used.is_some() || other.ended >= request.sent);
         others.sort_by_key(|other| std::cmp::Reverse(other.ended));
 
+        // Usage that a lost pod has not confirmed fills the share of its own pod, and also shrinks the other shares.
+        let events = self.events();
+        let is_unconfirmed = |other: &Request| {
+            let until_confirmed = other.decided..(other.decided + limit.report_time).min(request.sent);
+            limit.is_callers_long_window() && part < 1.0 && events.iter().any(|at| until_confirmed.contains(at))
+        };
+
         let mut used = 0.0;
         for other in others {
             // A bucket may still be repaying the debt of an earlier time.
@@ -415,10 +422,11 @@ impl Fleet {
             if earlier > 0 && refill == 0.0 {
                 break;
             }
-            used += match other.used {
+            let charged = match other.used {
                 Some(usage) if self.has_heard_of_end(limit, other, request) => usage,
                 usage => other.reserved.max(usage.unwrap_or(0)),
-            } as f64;
+            };
+            used += charged as f64 * if is_unconfirmed(other) { 2.0 } else { 1.0 };
             if used > usable * (released + refill * earlier as f64) {
                 return Ok(());
             }
