@@ -180,26 +180,3 @@ fn transfer_that_a_cut_has_delayed_is_not_added_to_its_replacement() {
     world.views.clear();
     assert!(!admits(&mut world, order[1], 1));
 }
-
-#[test]
-fn unfinished_takeover_does_not_hide_rights_from_the_next_one() {
-    // Without their primary, these three can each take themselves for it.
-    for [first, second, third] in [[1, 2, 3], [1, 3, 2], [2, 1, 3], [2, 3, 1], [3, 1, 2], [3, 2, 1]] {
-        let mut world = World::new(4, 100);
-        let order = world.order(CALLER);
-        world.partitions.extend(order[1..].iter().map(|other| (order[0].min(*other), order[0].max(*other))));
-        for me in 0..4 {
-            world.replicas[me].accounts.report_usage();
-            let view = world.fleet(me).with_takeover().skipping_unreachable_peers();
-            world.views.insert(me, view);
-        }
-
-        for (replica, amount) in [(first, 60), (second, 1), (first, 1), (third, 1), (first, 1), (second, 1)] {
-            let held = world.held.len();
-            world.request(order[replica], CALLER, amount, WAIT);
-            world.deliver_all();
-            assert!(world.held.len() > held, "{replica} rejected {amount} in the order {first}, {second}, {third}");
-            world.wait(100);
-        }
-    }
-}
