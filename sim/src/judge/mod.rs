@@ -368,6 +368,14 @@ impl Fleet {
         (began >= calm_from && owned > 0.0).then_some(owned)
     }
 
+    /// Returns when each pod was lost, and when the cuts and broken links that last at `now` began.
+    fn losses(&self, now: Time) -> Vec<Time> {
+        let periods = self.cuts.iter().map(|cut| &cut.lasts).chain(self.broken_links.iter().map(|link| &link.lasts));
+        let starts = periods.filter(|lasts| lasts.contains(&now)).map(|lasts| lasts.start);
+        let ends = self.pods.iter().filter(|pod| self.is_lost(pod)).map(|pod| pod.runs.end);
+        starts.chain(ends).collect()
+    }
+
     /// Returns whether a link breaks so soon after another event that the takeover for that event may be unfinished.
     fn interrupts_takeover(&self, link: &BrokenLink) -> bool {
         let previous = self.events().into_iter().rfind(|event| *event < link.lasts.start);
@@ -409,10 +417,10 @@ impl Fleet {
         others.sort_by_key(|other| std::cmp::Reverse(other.ended));
 
         // Usage that a lost pod has not confirmed fills the share of its own pod, and also shrinks the other shares.
-        let events = self.events();
+        let losses = self.losses(request.decided);
         let is_unconfirmed = |other: &Request| {
             let until_confirmed = other.decided..(other.decided + limit.report_time).min(request.sent);
-            limit.is_callers_long_window() && part < 1.0 && events.iter().any(|at| until_confirmed.contains(at))
+            limit.is_callers_long_window() && part < 1.0 && losses.iter().any(|at| until_confirmed.contains(at))
         };
 
         let mut used = 0.0;
@@ -436,14 +444,15 @@ impl Fleet {
     }
 
     /// By default, a new pod is ready after `patience` and the recovery time. After that, it is never unready for longer
-    /// than the recovery time. A pod that is cut off from all others in its first seconds may wait for the cut to end.
+    /// than the recovery time. A pod that is cut off from all others in its first seconds may wait for the cut to end,
+    /// for up to 5 minutes.
     pub(crate) fn check_readiness(&self) -> Result<(), Violation> {
         for (number, pod) in self.pods.iter().enumerate() {
             let start = pod.runs.start;
             let is_alone = |at| !self.running(at).any(|other| other != number && self.can_reach(number, other, at));
             let is_early = |cut: &&Cut| cut.lasts.start < start + self.recovery && start < cut.lasts.end;
             let cut = self.cuts.iter().filter(is_early).find(|cut| is_alone(cut.lasts.start.max(start)));
-            let joined = (start + self.patience).max(cut.map_or(0, |cut| cut.lasts.end));
+            let joined = (start + self.patience).max(cut.map_or(0, |cut| cut.lasts.end.min(start + 5 * MINUTE)));
 
             for unready in &pod.unready {
                 let due = self.recovery + joined.max(unready.start);
