@@ -270,20 +270,16 @@ impl Accounts {
         self.outbox.push((to, CallerUpdate::report(key, WindowId::starting(name.start), name.caller, kind, usage)));
     }
 
-    /// Repeats the totals to each silent borrower, in a request for nothing. Returns the sum of their unconfirmed loans,
-    /// which count as in transit until the borrowers reply.
-    pub(super) fn repeat_unconfirmed_loans(&mut self, name: AccountKey, except: usize, fleet: &Snapshot) -> u64 {
-        let Some(account) = self.accounts.get(name) else { return 0 };
+    /// Repeats the totals to each silent borrower, in a request for nothing. Its loan is in transit until it replies.
+    pub(super) fn repeat_unconfirmed_loans(&mut self, name: AccountKey, except: usize, fleet: &Snapshot) {
         if !self.reports_usage || !fleet.allows_takeover {
-            return 0;
+            return;
         }
 
-        let borrowers = account.silent_borrowers(except, fleet, self.now);
-        let loans = borrowers.iter().map(|index| account.others[*index].unconfirmed()).fold(0, u64::saturating_add);
-        for borrower in borrowers {
+        let Some(account) = self.accounts.get_mut(name) else { return };
+        for borrower in account.ask_silent_borrowers(except, fleet, self.now) {
             self.send_totals(name, borrower, CallerOp::Ask { need: 0, want: 0 }, fleet);
         }
-        loans
     }
 
     /// Reports this replica's usage to the primary if it has changed enough. With `may_query`, it also asks for a

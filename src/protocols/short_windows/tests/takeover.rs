@@ -35,11 +35,15 @@ impl Chain {
         Self { world, primary: order[0], relay: order[1], requester: order[2] }
     }
 
-    /// Returns whether a request is admitted, when every message arrives at once.
+    /// Returns whether a request is admitted, when every message arrives at once and a recall is repeated if necessary.
     fn admits(&mut self, replica: usize, amount: u64) -> bool {
         let held = self.world.held.len();
         self.world.request(replica, CALLER, amount, WAIT);
         self.world.deliver_all();
+        if !self.world.queued.is_empty() {
+            self.world.wait(20);
+            self.world.deliver_all();
+        }
         self.world.held.len() > held
     }
 }
@@ -73,6 +77,25 @@ fn lost_loan_that_its_borrower_no_longer_waits_for_is_spent_only_once() {
 
     let is_taken_over = chain.admits(chain.primary, 100);
     assert_ne!(chain.admits(chain.requester, 50), is_taken_over);
+}
+
+#[test]
+fn request_waits_for_a_slow_borrower_to_confirm_its_loan() {
+    let mut chain = Chain::new();
+    assert!(chain.admits(chain.requester, 10));
+    chain.world.wait(200);
+    chain.world.decided.clear();
+
+    let requester = chain.world.replicas[chain.requester].id;
+    chain.world.request(chain.primary, CALLER, 60, WAIT);
+    while let Some(next) = chain.world.messages.iter().position(|(_, to, _)| *to != requester) {
+        chain.world.deliver(next);
+    }
+    chain.world.deliver_all();
+    chain.world.wait(20);
+    chain.world.deliver_all();
+
+    assert_eq!(chain.world.decided, [Ok(())]);
 }
 
 #[test]
