@@ -41,8 +41,8 @@ fn queued_request_is_served_with_rights_from_a_peer() {
     assert_eq!(fleet.used(START), 4_003);
 }
 
-#[test]
-fn request_without_a_fallback_outlasts_a_stall_of_peers_that_have_plenty() {
+/// Asserts that a request is served by a pod without quota, although its peers reply only after so many 100 ms.
+fn assert_outlasts_a_stall(amount: u64, steps: usize) {
     let mut fleet = Fleet::new(Quota::tokens(LIMIT).per_minute(), START + 1_000);
     fleet.policy.wait = Duration::from_secs(5);
     for slot in 0..3 {
@@ -54,9 +54,9 @@ fn request_without_a_fallback_outlasts_a_stall_of_peers_that_have_plenty() {
     let handle = fleet.pods[0].handle.clone();
     handle.try_acquire(tokens(handle.standings()[0].spendable)).unwrap().start();
 
-    let mut waiting = handle.acquire(tokens(100)).wait_for_refunds();
+    let mut waiting = handle.acquire(tokens(amount)).wait_for_refunds();
     assert!(poll(&mut waiting, &wakes).is_pending());
-    for _ in 0..5 {
+    for _ in 0..steps {
         fleet.collect();
         fleet.pass(100);
         fleet.pods[0].limiter.with_ledger(|ledger, now| ledger.handle_timeout(now));
@@ -64,6 +64,16 @@ fn request_without_a_fallback_outlasts_a_stall_of_peers_that_have_plenty() {
     }
     fleet.run(5);
     assert!(matches!(poll(&mut waiting, &wakes), Poll::Ready(Ok(_))));
+}
+
+#[test]
+fn request_without_a_fallback_outlasts_a_stall_of_peers_that_have_plenty() {
+    assert_outlasts_a_stall(100, 5);
+}
+
+#[test]
+fn request_without_a_fallback_outlasts_a_late_reply_of_peers_that_have_just_enough() {
+    assert_outlasts_a_stall(2_000, 1);
 }
 
 #[test]

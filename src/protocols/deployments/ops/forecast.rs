@@ -57,16 +57,29 @@ impl Deployments {
             })
     }
 
-    /// Returns whether this replica and its reachable peers could each still admit several such requests, after those that
-    /// are queued ahead.
-    pub(crate) fn has_plenty(&self, fleet: &Fleet, limit: LimitNo, request: &AdmissionRequest, now: Timestamp) -> bool {
+    /// Returns how long a request without a fallback waits for peers that are known to have its quota, but reply late.
+    /// It is zero if they have too little after the requests that are queued ahead.
+    pub(crate) fn wait_for_slow_peers(
+        &self,
+        fleet: &Fleet,
+        limit: LimitNo,
+        request: &AdmissionRequest,
+        now: Timestamp,
+    ) -> Duration {
         let ahead = self.queues.ahead_of(limit, request, fleet.time.clock, |queued| queued.claim);
-        let requests = SCARCE_REQUESTS * (self.reachable(fleet, now).len() as u64 + 1);
-        self.limits.in_force(limit, now).all(|key| {
+        let covered_requests = self.limits.in_force(limit, now).map(|key| {
             let unit = self.limits.keys[key].key.quota.unit();
             let left = self.obtainable(fleet, key, request.class, now).saturating_sub(ahead.amount(unit));
-            left / requests >= required(&request.claim, unit)
-        })
+            left / required(&request.claim, unit)
+        });
+
+        // Scarce quota may go to other requests, so a long wait for it would often end in a rejection.
+        let plenty = SCARCE_REQUESTS * (self.reachable(fleet, now).len() as u64 + 1);
+        match covered_requests.min().unwrap_or(0) {
+            0 => Duration::ZERO,
+            covered if covered < plenty => request.wait.min(MAX_TRANSFER_WAIT),
+            _ => request.wait,
+        }
     }
 
     /// Returns how long a request should wait for a transfer of quota that peers are known to have.
