@@ -230,6 +230,30 @@ fn day_that_a_reload_adds_applies_at_once_and_counts_from_zero() {
 }
 
 #[test]
+fn long_window_that_a_reload_adds_just_before_its_boundary_is_whole_after_it() {
+    let long = Quota::tokens(900).per(Duration::from_secs(300)).at_once();
+    let boundary = START + 5 * MINUTE;
+
+    // The pods' last windows of 55 s run from 25 s before the boundary until 30 s after it.
+    for (old_seconds, reloads) in [
+        (60, vec![boundary - 900]),
+        (55, vec![boundary - 20_000; 3]),
+        (60, vec![boundary - 20_000, boundary - 900, boundary + 20_000]),
+    ] {
+        let mut fleet = Fleet::new(Quota::tokens(1_000_000).per(Duration::from_secs(old_seconds)), START);
+        add(&mut fleet, reloads.len());
+        for (pod, at) in reloads.iter().enumerate() {
+            fleet.run_until(*at);
+            assert!(fleet.pods[pod].try_take(0));
+            fleet.reload(pod, [long]);
+        }
+
+        fleet.run_until(boundary + 40_000);
+        assert_eq!(fleet.drain_all(1), 900, "{old_seconds} s, {reloads:?}");
+    }
+}
+
+#[test]
 fn day_that_a_reload_adds_waits_for_midnight_if_its_shares_cannot_be_taken_over() {
     let minute = Quota::tokens(3_000).per_minute();
     for (lost_pods, first_window) in [(LostPods::Keep, FirstWindow::Admit), (LostPods::Failover, FirstWindow::Wait)] {
