@@ -236,9 +236,9 @@ fn long_window_that_a_reload_adds_just_before_its_boundary_is_whole_after_it() {
 
     // The pods' last windows of 55 s run from 25 s before the boundary until 30 s after it.
     for (old_seconds, reloads) in [
-        (60, vec![boundary - 900]),
-        (55, vec![boundary - 20_000; 3]),
-        (60, vec![boundary - 20_000, boundary - 900, boundary + 20_000]),
+        (60, [boundary - 900; 3]),
+        (55, [boundary - 20_000; 3]),
+        (60, [boundary - 20_000, boundary - 900, boundary + 20_000]),
     ] {
         let mut fleet = Fleet::new(Quota::tokens(1_000_000).per(Duration::from_secs(old_seconds)), START);
         add(&mut fleet, reloads.len());
@@ -325,6 +325,34 @@ fn state_files_keep_a_raised_day_through_restarts() {
     assert_eq!(restart(&[0]), 8_700);
     let left = restart(&[1, 2, 3]);
     assert!((8_700 * 7 / 8..=8_700).contains(&left), "{left}");
+}
+
+#[test]
+fn resumed_pod_keeps_back_what_a_slow_peer_has_yet_to_give_up() {
+    let folder = crate::state::Folder::new();
+    let mut fleet = Fleet::new(day(9_000), START);
+    fleet.state = Some(folder.0.clone());
+    let mut fleet = running(fleet);
+    fleet.kill(2);
+    fleet.run(100);
+    assert_eq!(fleet.drain_all(1), 8_700);
+
+    start(&mut fleet, [2], LostPods::Failover, FirstWindow::Admit);
+    let all = [0, 1, 2].map(address);
+    live(&fleet).into_iter().for_each(|pod| fleet.list(pod, &all));
+    fleet.run(4);
+
+    // Pod 1 still replies, but has no tick in which to lower its part.
+    for _ in 0..25 {
+        fleet.pass(100);
+        for pod in [0, 3] {
+            fleet.pods[pod].limiter.with_ledger(|ledger, now| ledger.handle_tick(now));
+        }
+        fleet.heartbeat();
+        fleet.settle();
+    }
+    assert!(fleet.pods[3].limiter.with_ledger(|ledger, now| ledger.is_ready(now)));
+    assert_eq!(fleet.drain_all(1), 0);
 }
 
 #[test]

@@ -32,8 +32,8 @@ pub(crate) struct Takeover {
     pub(crate) is_following: bool,
     /// The part in this replica's latest row.
     pub(crate) published_part: Option<i64>,
-    /// The peers' debts, which this replica keeps out of its wallet until they are repaid. Zero unless the mode is
-    /// `strict`.
+    /// What this replica keeps out of its wallet: the peers' debts until they are repaid, and after a restart also the
+    /// parts that they have yet to give up. Zero unless the mode is `strict`.
     pub(crate) withheld: u64,
     /// The largest part so far, which the metrics have counted.
     pub(crate) reported: u64,

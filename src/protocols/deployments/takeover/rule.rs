@@ -145,6 +145,13 @@ impl Window {
         (self.certain_gap() - self.holdings.taken()).clamp(0, self.released as i64) as u64
     }
 
+    /// Returns how much of what the peers have taken they have yet to give up.
+    pub(crate) fn peers_surplus(&self) -> u64 {
+        let taken = self.holdings.taken();
+        let taken_by_peers = taken - self.holdings.parts[self.holdings.own];
+        (taken - self.gap(0)).min(taken_by_peers).clamp(0, Quota::MAX_AMOUNT as i64) as u64
+    }
+
     /// Returns the gap if the pods hold all that they may, and have refunded none of the stored usage.
     fn certain_gap(&self) -> i64 {
         let Holdings { own_debt, peers_debts, assumed, .. } = self.holdings;
