@@ -76,6 +76,10 @@ impl Ledger {
             let is_awaited = self.fleet.peers.is_new(id, self.fleet.time) && !self.mailbox.has_reported_takeovers(id);
             (is_handing_off || is_awaited) && self.fleet.is_reachable(id, now)
         });
+        // A peer whose departure only others have reported is not asked for its usage until it confirms that itself.
+        fleet.delay_takeover_for(|id| {
+            self.fleet.roster.is_unaware(id) && self.fleet.peers.is_reachable(id, now, self.fleet.time)
+        });
 
         fleet.last_change = self.deployments.takeovers.last_change;
         fleet.round_trip = self.fleet.slowest_link(now);
