@@ -74,6 +74,12 @@ impl Fleet {
         pod.has_crashed || self.cuts.iter().any(|cut| cut.lasts.contains(&pod.runs.end))
     }
 
+    /// Returns when the others last heard a pod that has ended: at its end, or when it was cut off before that.
+    fn last_heard(&self, pod: &Pod) -> Time {
+        let is_last_cut = |cut: &&Cut| cut.lasts.contains(&pod.runs.end) && cut.addresses.contains(&pod.address);
+        self.cuts.iter().find(is_last_cut).map_or(pod.runs.end, |cut| cut.lasts.start)
+    }
+
     /// Returns the pod whose state directory a pod has started with.
     fn previous(&self, pod: usize) -> Option<usize> {
         (0..pod).rfind(|other| self.pods[*other].address == self.pods[pod].address)
@@ -316,7 +322,7 @@ impl Fleet {
         let was_seen = |pod: &Pod| waits && (pod.runs.end..pod.runs.end + self.listed_for).contains(&fleet_start);
         let missing_since = |address| match self.pods.iter().rfind(|it| it.address == address && it.runs.start <= now) {
             Some(pod) if now < pod.runs.end => None,
-            Some(pod) => (self.is_lost(pod) || address < self.listed || was_seen(pod)).then_some(pod.runs.end),
+            Some(pod) => (self.is_lost(pod) || address < self.listed || was_seen(pod)).then(|| self.last_heard(pod)),
             None => (address < self.listed).then_some(0),
         };
         let missing = Vec::from_iter((0..self.pods.len()).filter_map(missing_since));
