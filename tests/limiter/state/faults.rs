@@ -58,6 +58,19 @@ fn an_emptied_file_closes_the_day_but_neither_the_minute_nor_the_next_day() {
 }
 
 #[test]
+fn an_emptied_file_closes_the_later_steps_of_a_gradual_day() {
+    let folder = damaged(Vec::clear);
+    let clock = ManualClock::default();
+    clock.set(START + 5_000);
+    let builder = Limiter::builder().clock(clock.clone()).deployment("day", [Quota::tokens(LIMIT).per_day(Zone::UTC)]);
+    let limiter = builder.state_dir(&folder.0).build().unwrap();
+    assert_eq!(drain(&limiter, "day"), 0);
+
+    clock.set(START + 3_600_000);
+    assert_eq!(drain(&limiter, "day"), 0, "the lost usage may exceed what has been released");
+}
+
+#[test]
 fn deleting_the_file_opens_a_closed_day() {
     let folder = damaged(Vec::clear);
     assert_eq!(drain(&builder(START + 5_000).state_dir(&folder.0).build().unwrap(), "day"), 0);

@@ -6,7 +6,7 @@ use super::{Limit, Step};
 use crate::Micros;
 use crate::fleet::queue::Event;
 use crate::fleet::world::World;
-use crate::life::Action;
+use crate::life::{Action, Outage};
 
 /// The longest time between two actions that happen together.
 const SPREAD: Micros = 100_000;
@@ -101,6 +101,8 @@ impl World {
             Action::Probe(slot) => pause += self.probe_liveness(slot),
             Action::Wait(time) => pause = time,
             Action::AwaitReady => {}
+            // No action follows the end, not even after a pause of zero.
+            Action::Outage(Outage::End) => return self.begin_outage(Outage::End),
             Action::Outage(outage) => self.begin_outage(outage),
             Action::AwaitRecovery => pause += self.last_confirmation().saturating_sub(self.at),
             Action::MeasureTables => self.life.table_size = self.table_size(),
