@@ -14,6 +14,9 @@ use self::input::{MINUTE, Time};
 /// For this long after a cut has ended, its doubled quota may still be spent.
 const RETURN: Time = 5_000_000;
 
+/// A pod can take its share this long before a window begins.
+const LEAD: Time = 2_000_000;
+
 #[derive(Debug)]
 pub(crate) struct Violation {
     pub(crate) at: Time,
@@ -236,6 +239,16 @@ impl Fleet {
         doubled
     }
 
+    /// Returns whether pods without the preset may have divided a window twice: the last to stop, just before it began,
+    /// and those that restarted in it with `first_window: admit`.
+    fn is_divided_twice(&self, limit: &Limit, start: Time) -> bool {
+        let is_stored = self.has_state && !limit.is_callers && matches!(limit.shape, Shape::Window { .. });
+        let just_before = start - LEAD - self.skew..start + self.skew;
+        let ends_fleet = |pod: &Pod| just_before.contains(&pod.runs.end) && self.running(pod.runs.end).next().is_none();
+
+        is_stored && self.whole_limit_from > Some(start) && self.pods.iter().any(ends_fleet)
+    }
+
     /// Rule 1: in each window, and in each interval of a bucket, `used <= allowed + forgotten + doubled`.
     pub(crate) fn check_usage(&self, limit: &Limit) -> Result<(), Violation> {
         let may_exceed = self.whole_limit_from.is_some();
@@ -296,7 +309,8 @@ impl Fleet {
                     continue;
                 }
 
-                let doubled = self.doubled_by_each_cut(limit, &span, allowed, &around);
+                let mut doubled = self.doubled_by_each_cut(limit, &span, allowed, &around);
+                doubled.extend(self.is_divided_twice(limit, start).then_some(allowed));
                 if used > allowed + doubled.iter().sum::<f64>() + 0.5 {
                     let seconds = last.decided.saturating_sub(start) / 1_000_000;
                     let text = format!("{used} used in {seconds} s, {allowed:.0} allowed, {doubled:.0?} doubled");
