@@ -243,7 +243,7 @@ impl Fleet {
     /// and those that restarted in it with `first_window: admit`.
     fn is_divided_twice(&self, limit: &Limit, start: Time) -> bool {
         let is_stored = self.has_state && !limit.is_callers && matches!(limit.shape, Shape::Window { .. });
-        let just_before = start - LEAD - self.skew..start + self.skew;
+        let just_before = start.saturating_sub(LEAD + self.skew)..start + self.skew;
         let ends_fleet = |pod: &Pod| just_before.contains(&pod.runs.end) && self.running(pod.runs.end).next().is_none();
 
         is_stored && self.whole_limit_from > Some(start) && self.pods.iter().any(ends_fleet)

@@ -18,6 +18,10 @@ use crate::quota::{EPSILON, Timestamp, WindowId};
 /// A snapshot can be too old to show a share assignment. By then, a summary that this delays has been sent again.
 const SUMMARY_REPEATED_WITHIN: Duration = Duration::from_millis(100);
 
+/// The target ignores a window until it opens there. Resending it this often hands it off before it starts, and so
+/// before a takeover can issue the same shares.
+const NEXT_WINDOW_BACKOFF: Duration = Duration::from_millis(200);
+
 impl Accounts {
     /// Sends callers' remaining quota to the handoff target, and resends it with exponential backoff until it is
     /// acknowledged. Deducts the messages from `budget`, and starts no further window once that is used up. Returns
@@ -95,7 +99,8 @@ impl Accounts {
         }
 
         if let Some(handed) = self.shares.handed.get_mut(&start) {
-            handed.backoff *= 2;
+            let longest = if now < start.plus(EPSILON) { NEXT_WINDOW_BACKOFF } else { Duration::MAX };
+            handed.backoff = (handed.backoff * 2).min(longest);
             handed.retry_at = now.plus(handed.backoff);
             let summary = CallerOp::HandedOver { callers: handed.callers, seats: handed.seats };
             self.send_for_shard(start, target, summary);
