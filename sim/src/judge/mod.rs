@@ -47,6 +47,10 @@ impl Fleet {
         (0..self.pods.len()).filter(move |pod| self.pods[*pod].runs.contains(&at))
     }
 
+    fn is_stopped(&self, at: Time) -> bool {
+        self.running(at).next().is_none()
+    }
+
     fn is_cut_off(&self, pod: usize, at: Time) -> bool {
         self.cuts.iter().any(|cut| cut.lasts.contains(&at) && cut.addresses.contains(&self.pods[pod].address))
     }
@@ -244,7 +248,7 @@ impl Fleet {
     fn is_divided_twice(&self, limit: &Limit, start: Time) -> bool {
         let is_stored = self.has_state && !limit.is_callers && matches!(limit.shape, Shape::Window { .. });
         let just_before = start.saturating_sub(LEAD + self.skew)..start + self.skew;
-        let ends_fleet = |pod: &Pod| just_before.contains(&pod.runs.end) && self.running(pod.runs.end).next().is_none();
+        let ends_fleet = |pod: &Pod| just_before.contains(&pod.runs.end) && self.is_stopped(pod.runs.end);
 
         is_stored && self.whole_limit_from > Some(start) && self.pods.iter().any(ends_fleet)
     }
@@ -418,7 +422,14 @@ impl Fleet {
         let cut = self.cuts.iter().find(|cut| cut.lasts.start <= reported && earlier.ended < cut.lasts.end);
         let reported = cut.map_or(reported, |cut| cut.lasts.end + self.recovery);
 
-        reported <= request.sent && reported < pod.runs.end
+        // A stored total includes open reservations, and after a restart of all pods the largest total counts.
+        let ends = || self.pods.iter().map(|pod| pod.runs.end);
+        let is_stored = self.has_state && !limit.is_callers && self.whole_limit_from.is_some();
+        let stays_reserved = is_stored
+            && ends().any(|end| (earlier.decided..reported).contains(&end))
+            && ends().any(|end| (reported..request.sent).contains(&end) && self.is_stopped(end));
+
+        reported <= request.sent && reported < pod.runs.end && !stays_reserved
     }
 
     /// Rule 2: a request that fits into 90% of its promised part, or 70% with classes, is served at its second try.
