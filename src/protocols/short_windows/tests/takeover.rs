@@ -37,14 +37,15 @@ impl Chain {
 
     /// Returns whether a request is admitted, when every message arrives at once and a recall is repeated if necessary.
     fn admits(&mut self, replica: usize, amount: u64) -> bool {
-        let held = self.world.held.len();
+        let permits = |world: &World| world.held.iter().filter(|held| held.replica == replica).count();
+        let before = permits(&self.world);
         self.world.request(replica, CALLER, amount, WAIT);
         self.world.deliver_all();
         if !self.world.queued.is_empty() {
             self.world.wait(20);
             self.world.deliver_all();
         }
-        self.world.held.len() > held
+        permits(&self.world) > before
     }
 }
 
@@ -62,7 +63,7 @@ fn rights_in_transit_between_two_peers_are_not_taken_over() {
 
     chain.world.messages = in_transit;
     chain.world.deliver_all();
-    assert_eq!(chain.world.decided.pop(), Some(Ok(())));
+    assert_eq!(Vec::from_iter(chain.world.held.iter().map(|held| held.replica)), [chain.requester]);
 }
 
 #[test]
