@@ -17,6 +17,9 @@ const RETURN: Time = 5_000_000;
 /// A pod can take its share this long before a window begins.
 const LEAD: Time = 2_000_000;
 
+/// A new pod has no share of the windows that begin within this time of its start.
+const JOIN: Time = 6_000_000;
+
 #[derive(Debug)]
 pub(crate) struct Violation {
     pub(crate) at: Time,
@@ -199,9 +202,12 @@ impl Fleet {
             return if overlaps && !limit.is_callers_long_window() { allowed } else { 0.0 };
         }
 
-        // A window that is divided while a pod is down has larger shares.
+        // A window that is divided while a pod is down, or has just started, has larger shares.
+        let begins_in_cut = matches!(limit.shape, Shape::Window { .. }) && cut.lasts.start <= span.start;
+        let has_share = |pod: &usize| !begins_in_cut || self.pods[*pod].runs.start + JOIN + self.skew < span.start;
         let ends = self.pods.iter().map(|pod| pod.runs.end).filter(|end| cut.lasts.contains(end));
-        let fewest = ends.chain([cut.lasts.start]).map(|at| self.running(at).count()).min().unwrap_or(0);
+        let fewest =
+            ends.chain([cut.lasts.start]).map(|at| self.running(at).filter(has_share).count()).min().unwrap_or(0);
         let share = if self.is_second_fleet(cut) { 1.0 } else { cut.addresses.len() as f64 / fewest.max(1) as f64 };
 
         let amount = limit.amounts(cut.lasts.start, span.end).fold(0.0, f64::max);
