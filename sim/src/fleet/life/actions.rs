@@ -27,6 +27,7 @@ impl World {
         match step {
             Step::Act => self.act(),
             Step::Leave(replica) => self.leave(replica),
+            Step::NoticeCut(index) => self.record_noticed_cut(index),
             Step::Forget => self.forget_unreachable(),
             Step::Gossip => {
                 let running = self.by_addr.values().filter(|it| self.paused_until(**it).is_none());

@@ -56,6 +56,22 @@ impl World {
         self.life.record.cuts.push(Cut { slots, lasts: self.at..until, held, held_ahead });
     }
 
+    /// Records what the pods of a cut hold when they notice it, if that is more. They may have finished a takeover.
+    pub(super) fn record_noticed_cut(&mut self, index: usize) {
+        let pods = self.life.record.cuts[index].slots.iter().filter_map(|slot| self.at_slot(*slot));
+        let pods = Vec::from_iter(pods.filter(|replica| self.paused_until(*replica).is_none()));
+
+        for &limit in Limit::of_deployments(&self.plan) {
+            let mut held = 0;
+            for &replica in &pods {
+                self.set_clock(replica);
+                held += self.life_load(replica).map_or(0, |load| load.spendable(limit));
+            }
+            let recorded = self.life.record.cuts[index].held.entry(limit).or_default();
+            *recorded = held.max(*recorded);
+        }
+    }
+
     /// Probes every pod as a load balancer does. A pod counts as unready from its start or its previous probe.
     pub(super) fn record_readiness(&mut self) {
         let probed = std::mem::replace(&mut self.life.record.probed, self.at);

@@ -34,6 +34,8 @@ pub(super) enum Step {
     Gossip,
     /// A stopping pod no longer lingers.
     Leave(usize),
+    /// The pods of the cut with this index have noticed it.
+    NoticeCut(usize),
     Arrive,
     Send(Call),
     /// The response to a pod's request ends.

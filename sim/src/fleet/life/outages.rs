@@ -4,11 +4,15 @@ use quotum::ledger::{Learned, LimitId};
 use quotum::{Limiter, Unit};
 
 use super::record::{BrokenLink, FullDisk};
-use super::{Limit, SickPod};
+use super::{Limit, SickPod, Step};
+use crate::Micros;
 use crate::fleet::DEPLOYMENT;
 use crate::fleet::world::World;
 use crate::life::{Damage, Outage, Outages, Sickness};
 use crate::scenario::Plan;
+
+/// For this long, a pod that is cut off can still take its peers for reachable.
+const CUT_NOTICED_WITHIN: Micros = 500_000;
 
 /// Gives a pod the provider's limit, which is half of the configured one.
 pub(in crate::fleet) fn report_provider_limit(limiter: &Limiter, plan: &Plan) {
@@ -106,6 +110,7 @@ impl World {
         }
 
         self.links.cut_off.clone_from(&slots);
+        self.life_step_after(CUT_NOTICED_WITHIN, Step::NoticeCut(self.life.record.cuts.len()));
         self.record_cut(slots, self.plan.end);
     }
 
