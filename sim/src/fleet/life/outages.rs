@@ -12,7 +12,7 @@ use crate::life::{Damage, Outage, Outages, Sickness};
 use crate::scenario::Plan;
 
 /// For this long, a pod that is cut off can still take its peers for reachable.
-const CUT_NOTICED_WITHIN: Micros = 500_000;
+const CUT_NOTICED_WITHIN: Micros = 1_000_000;
 
 /// Gives a pod the provider's limit, which is half of the configured one.
 pub(in crate::fleet) fn report_provider_limit(limiter: &Limiter, plan: &Plan) {
