@@ -388,6 +388,11 @@ impl Fleet {
             return None;
         }
 
+        // A pod that started after a failure may have no share of its own.
+        if !has_lenders && !has_met_all(&request.pod) {
+            return None;
+        }
+
         // Without a takeover, only the shares of windows that began in calm can be counted on.
         let owned = match members - owners {
             // Two pods hold a caller's limit.
