@@ -1,4 +1,4 @@
-# docker build -f deploy/Dockerfile -t quotum:0.8.0 .
+# docker build -f deploy/Dockerfile -t quotum:0.9.0 .
 #
 # A two-stage build. The final image has only libc, the binary and its licences, and no shell.
 FROM rust:1.95-slim-bookworm AS build

@@ -39,4 +39,4 @@ generatorOptions:
 images:
   - name: quotum
     newName: quotum
-    newTag: 0.8.0
+    newTag: 0.9.0

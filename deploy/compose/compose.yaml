@@ -2,7 +2,7 @@
 name: quotum
 services:
   quotum:
-    image: quotum:0.8.0
+    image: quotum:0.9.0
     command: [serve, --config, /etc/quotum/quotum.yaml]
     deploy: { replicas: 3 }
     environment:
@@ -21,7 +21,7 @@ services:
     stop_grace_period: 120s
     cap_drop: [ALL]
   stub:
-    image: quotum:0.8.0
+    image: quotum:0.9.0
     command: [stub, --listen, "0.0.0.0:4010"]
     cap_drop: [ALL]
 secrets:

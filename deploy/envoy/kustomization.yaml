@@ -31,4 +31,4 @@ generatorOptions:
 images:
   - name: quotum
     newName: registry.example.com/quotum
-    newTag: 0.8.0
+    newTag: 0.9.0

@@ -52,7 +52,7 @@ gateway:
     fsGroupChangePolicy: OnRootMismatch
   extraInitContainers:
     - name: quotum
-      image: registry.example.com/quotum:0.8.0
+      image: registry.example.com/quotum:0.9.0
       imagePullPolicy: IfNotPresent
       restartPolicy: Always
       args: ["serve", "--config", "/etc/quotum/config/quotum.yaml", "--proxy-listen", "127.0.0.1:4100"]

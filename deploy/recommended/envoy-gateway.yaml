@@ -43,7 +43,7 @@ data:
               spec:
                 minReadySeconds: 10
           container:
-            image: registry.example.com/quotum:0.8.0
+            image: registry.example.com/quotum:0.9.0
             env:
               - name: QUOTUM_CLUSTER
                 value: envoy-ratelimit

@@ -76,7 +76,7 @@ spec:
         - secretRef:
             name: quotum-upstream
             optional: true
-        image: quotum:0.8.0
+        image: quotum:0.9.0
         imagePullPolicy: IfNotPresent
         livenessProbe:
           failureThreshold: 6
