@@ -414,7 +414,7 @@ impl Telemetry {
         dropped.inc_by(LogOutput::dropped());
         registry.register("log_lines_dropped", "Log lines lost because standard error could not be written", dropped);
 
-        let help = "Silent pods whose share of the limits this pod has reclaimed";
+        let help = "Silent pods whose share of the limits this pod has taken over";
         registry.register("pods_reclaimed", help, self.reclaimed.clone());
         self.takeovers.lock().ignore_poison().register(&mut registry, status);
         usage_log::register(&mut registry, &self.usage_log.lock().ignore_poison());

@@ -14,10 +14,8 @@ pub(crate) struct SiteStatus {
     pub(crate) reachable: Vec<String>,
     /// The names of its other members.
     pub(crate) unreachable: Vec<String>,
-    /// Whether this pod uses the rate limit shares of all of those.
-    pub(crate) is_reclaimed: bool,
-    /// Whether reclaiming also takes over their slots.
-    pub(crate) takes_over_slots: bool,
+    /// Whether this pod has taken over the rate limits and slots of all of those.
+    pub(crate) is_taken_over: bool,
     /// Whether a peer still hears one of those.
     pub(crate) is_heard: bool,
     /// How many unreachable members no name has listed to this pod. They may belong to any site.
@@ -49,8 +47,7 @@ impl Ledger {
                 addresses: addresses.iter().copied().collect(),
                 reachable: reachable.map(|endpoint| endpoint.node.to_string()).collect(),
                 unreachable: silent.iter().map(|(_, endpoint)| endpoint.node.to_string()).collect(),
-                is_reclaimed: silent.iter().all(|(id, _)| !sharing.contains(id)),
-                takes_over_slots: fleet.roster.allows_takeover(),
+                is_taken_over: fleet.roster.allows_takeover() && silent.iter().all(|(id, _)| !sharing.contains(id)),
                 is_heard: silent.iter().any(|(id, _)| fleet.is_heard_by_peer(*id, now))
                     || (silent.is_empty() && hears_unplaced),
                 unplaced,

@@ -1,4 +1,4 @@
-//! The requests that a dry run lets through although a limit would have rejected them (docs/production.md#dry-run).
+//! The requests that a dry run lets through although a limit would have rejected them (docs/dry-run.md).
 //!
 //! Deployments and slots have a mode in which they only observe. Per-caller quotas have none, so their rejections are
 //! overridden.

@@ -33,12 +33,10 @@ fn summary(site: &SiteStatus, members: usize) -> String {
         parts.push(format!("round trip {} ms", round_trip.as_millis().max(1)));
     }
     if !site.unreachable.is_empty() {
-        let held = if !site.is_reclaimed {
-            "every limit and budget"
-        } else if site.takes_over_slots {
+        let held = if site.is_taken_over {
             "budgets and callers' long windows (the other limits are taken over)"
         } else {
-            "budgets, long windows and slots (rate limits are taken over)"
+            "every limit and budget"
         };
         let pods = names(&site.unreachable);
         let count = site.unreachable.len();
@@ -99,8 +97,7 @@ fn silent_site_shows_what_it_holds_and_is_not_called_retired() {
             addresses,
             reachable,
             unreachable,
-            is_reclaimed: false,
-            takes_over_slots: false,
+            is_taken_over: false,
             is_heard: false,
             unplaced,
             round_trip: None,

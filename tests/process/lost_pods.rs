@@ -40,7 +40,7 @@ fn a_killed_pods_share_is_reclaimed_and_shown() {
         assert_eq!(pod.status()["reclaimed"], json!([fleet.pods[2].addresses["replica"]]));
         assert_eq!(pod.metric("quotum_pods_reclaimed"), 1.0);
         let shown = pod.printed_status();
-        assert!(shown.contains("\nreclaimed: pod-2") && !shown.contains("unavailable"), "{shown}");
+        assert!(shown.contains("\ntaken over: pod-2") && !shown.contains("unavailable"), "{shown}");
     }
 }
 

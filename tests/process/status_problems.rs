@@ -65,7 +65,7 @@ fn a_lost_pod_is_one_problem_that_ends_with_its_restart() {
     kill_last(&mut fleet);
     until("the takeover is shown", || fleet.pods[0].printed_status().contains("quota of a, b, c and 2 more, because"));
     assert_eq!(fleet.pods[0].status()["taken_over"].as_array().unwrap().len(), 1);
-    until("it is the only problem", || matches!(&problems(&fleet.pods[0])[..], [one] if one.starts_with("reclaimed")));
+    until("it is the only problem", || matches!(&problems(&fleet.pods[0])[..], [one] if one.starts_with("taken over")));
 
     replace_last(&mut fleet, "pod-2");
     fleet.pods.iter().for_each(await_no_problem);

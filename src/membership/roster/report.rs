@@ -105,7 +105,7 @@ impl fmt::Display for RosterNote {
             }
             Self::Reclaimed { pod } => write!(
                 f,
-                "{pod} is silent, so the other pods reclaim its share. If it is still serving requests, \
+                "{pod} is silent, so the other pods take over its share. If it is still serving requests, \
                  the limits can be exceeded by that share"
             ),
             Self::Restored { pod } => write!(f, "{pod} has its share again from the next window on"),
@@ -294,55 +294,36 @@ impl Blocked {
         }
     }
 
-    /// Extends the description of a silent pod by what `lost_pods` does about it. `dead_in` is set if it is skipped,
-    /// and is then the time until `reclaim` declares it dead.
-    pub(crate) fn add_lost_pods(&mut self, lost_pods: LostPods, has_sites: bool, dead_in: Option<Duration>) {
-        let Some(dead_in) = dead_in else {
-            let advice = match lost_pods {
-                LostPods::Keep if has_sites => {
-                    "If you set gossip.lost_pods: failover, a lost site's share is used \
-                     automatically, but sites that are only cut off can then each use the whole rate limit"
-                }
-                LostPods::Failover if has_sites => {
-                    "If most pods of this site reach each other, they take over its share"
-                }
-                LostPods::Keep => {
-                    "If you set gossip.lost_pods: failover, the other pods take over its rate limits and slots (with \
-                     reclaim, also its budgets), but a pod that is only cut off can then exceed them"
-                }
-                LostPods::Reclaim | LostPods::Failover => {
-                    "If most pods reach each other and none receives its gossip, they reclaim its share"
-                }
-            };
-            self.resolve = format!("{}. {advice}", self.resolve);
-            return;
+    /// Extends the description of a silent pod, whose share is still unused, by what `lost_pods` does about it.
+    pub(crate) fn add_lost_pods(&mut self, lost_pods: LostPods, has_sites: bool) {
+        let advice = match lost_pods {
+            LostPods::Keep if has_sites => {
+                "If you set gossip.lost_pods: failover, a lost site's share is used \
+                 automatically, but sites that are only cut off can then each use the whole rate limit"
+            }
+            LostPods::Failover if has_sites => "If most pods of this site reach each other, they take over its share",
+            LostPods::Keep => {
+                "If you set gossip.lost_pods: failover, the other pods take over its rate limits and slots (with \
+                 reclaim, also its budgets), but a pod that is only cut off can then exceed them"
+            }
+            LostPods::Reclaim | LostPods::Failover => {
+                "If most pods reach each other and none receives its gossip, they take over its share"
+            }
         };
-
-        self.why = format!("{}, so the other pods have reclaimed its share", self.why.trim_end_matches(UNAVAILABLE));
-        if lost_pods == LostPods::Failover {
-            self.resolve = format!(
-                "{IF_SERVING}. If it is dead, its share of budgets, long windows and slots stays unused until you run: \
-                 quotum forget {}",
-                self.who
-            );
-            return;
-        }
-
-        self.resolve = format!(
-            "{IF_SERVING}. If it is dead, no action is needed: its share of rate limits is used in new windows, and its share of \
-             budgets, long windows and slots follows in {} s",
-            dead_in.as_secs()
-        );
+        self.resolve = format!("{}. {advice}", self.resolve);
     }
 
-    /// Extends the description of a silent pod whose quota the other pods take over.
-    pub(crate) fn add_takeover(&mut self) {
-        self.why = format!("{}, so the other pods have reclaimed its share", self.why.trim_end_matches(UNAVAILABLE));
-        self.resolve = format!(
-            "{IF_SERVING}. If it is dead, its share of budgets and of callers' long windows stays unused until you run: \
-             quotum forget {}",
-            self.who
-        );
+    /// Extends the description of a silent pod whose quota the other pods take over. `dead_in` is the time until
+    /// `lost_pods: reclaim` declares it dead.
+    pub(crate) fn add_takeover(&mut self, dead_in: Option<Duration>) {
+        let release = match dead_in {
+            Some(time) => format!("follows in {} s, so no action is needed", time.as_secs()),
+            None => format!("stays unused until you run: quotum forget {}", self.who),
+        };
+
+        self.why = format!("{}, so the other pods have taken over its share", self.why.trim_end_matches(UNAVAILABLE));
+        self.resolve =
+            format!("{IF_SERVING}. If it is dead, its share of budgets and of callers' long windows {release}");
     }
 
     /// Describes one-way connectivity: this replica receives from its peers, but none of them receives from it.

@@ -21,7 +21,7 @@ function differences(status) {
 function peerState(status, peer, isStale) {
   if (isStale) return stateCell("unknown", "soft");
   if (peer.reachable) return stateCell("reachable", "");
-  return status.reclaimed.includes(peer.replica) ? stateCell("share reclaimed", "warning") : stateCell("unreachable", "wrong");
+  return status.reclaimed.includes(peer.replica) ? stateCell("share taken over", "warning") : stateCell("unreachable", "wrong");
 }
 
 function peerRow(status, peer, differing, isStale) {
@@ -71,6 +71,6 @@ function showPods(status, isStale) {
     live.length > 0 && line("small soft readiness", "This pod cannot know whether the others are ready. Each pod's own page and /readyz show that."));
   const unreachable = live.filter((peer) => !peer.reachable).length;
   const shares = status.reclaimed.filter((who) => !replaced.some((peer) => peer.replica === who)).length;
-  const reclaimed = shares ? `, ${plural(shares, "share")} reclaimed` : "";
+  const reclaimed = shares ? `, ${plural(shares, "share")} taken over` : "";
   update("pods-summary", !isStale && `${grouped(live.length + 1)} in the fleet${unreachable ? `, ${grouped(unreachable)} unreachable` : ""}${reclaimed}, as seen from here`);
 }

@@ -140,8 +140,21 @@ fn dead_pods_share_is_reclaimed_only_in_windows_that_it_cannot_have_spent() {
     pods.run(10);
     let limiter = &pods.fleet.pods[0].limiter;
     assert_eq!(limiter.with_ledger(|ledger, _| ledger.reclaimed()), [pods.fleet.pods[2].id.to_string()]);
-    assert!(limiter.status().silent[0].why.ends_with("have reclaimed its share"));
+    assert!(limiter.status().silent[0].why.ends_with("have taken over its share"));
     assert_eq!(pods.spend(0), LIMIT * 2 / 3, "the idle pods divide the running window only now");
+}
+
+#[test]
+fn status_asks_for_forget_only_if_a_lost_pods_budgets_need_it() {
+    for (lost_pods, needs_forget) in [(LostPods::Failover, true), (LostPods::Reclaim, false)] {
+        let mut pods = Pods::new(lost_pods, short(), 3);
+        pods.fleet.kill(2);
+        pods.run(10);
+
+        let advice = pods.fleet.pods[0].limiter.status().silent.remove(0).resolve;
+        assert_eq!(advice.contains("stays unused until you run: quotum forget"), needs_forget, "{advice}");
+        assert_eq!(advice.contains("no action is needed"), !needs_forget, "{advice}");
+    }
 }
 
 #[test]

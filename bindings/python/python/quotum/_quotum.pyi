@@ -322,8 +322,8 @@ class Limiter:
         QUOTUM_NODE, QUOTUM_GOSSIP_KEY_FILE, QUOTUM_PATIENCE, QUOTUM_ON_SILENCE, QUOTUM_FIRST_WINDOW and QUOTUM_STATE_DIR.
         QUOTUM_GOSSIP_INTERVAL, QUOTUM_PODS, QUOTUM_ABSENT_FOR and QUOTUM_ADMIN_LISTEN are read too.
         Without seeds there are no other pods.
-        With `lost_pods="reclaim"` (QUOTUM_LOST_PODS) the other pods use a silent pod's share, which a partition can spend twice.
-        "failover" does that only for rate limits, and also for a whole lost site if `seeds` has one DNS name per site.
+        By default the other pods take over a silent pod's share of rate limits and slots, which a partition can spend twice.
+        `lost_pods="keep"` (QUOTUM_LOST_PODS) leaves that share unused, and "reclaim" later takes over its budgets too.
         With `state_dir` a process that starts after a crash continues with what was left of the running windows.
         Raises ValueError for settings that cannot be used, OSError for a port that another program has.
         """

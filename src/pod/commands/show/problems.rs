@@ -210,11 +210,11 @@ fn write_reclaimed(status: &PodStatus, lines: &mut String) -> Result {
     for replica in &status.reclaimed {
         let name = status.peers.iter().find(|peer| peer.replica == *replica).map_or(replica, |peer| &peer.node);
         let Some(problem) = status.silent.iter().chain(&status.blocked).find(|problem| problem.who == *replica) else {
-            writeln!(lines, "reclaimed: {name} is silent, so the other pods use its share.")?;
+            writeln!(lines, "taken over: {name} is silent, so the other pods use its share.")?;
             continue;
         };
 
-        let kind = kind_of(status, problem, "reclaimed");
+        let kind = kind_of(status, problem, "taken over");
         let subject = if problem.why.starts_with(name) { String::new() } else { format!("{name}: ") };
         writeln!(lines, "{kind}: {subject}{}.\n  To fix: {}", problem.why, one_case_per_line(&problem.resolve))?;
     }

@@ -36,7 +36,7 @@ fn a_reclaimed_pod_is_shown_as_blocking_if_it_may_block_budgets() {
 
     let blocking = Vec::from_iter(lines.lines().filter_map(|line| line.strip_prefix("blocked a: ")?.split(';').next()));
     assert_eq!(blocking, ["budgets", "unknown kind", "no kind"], "{lines}");
-    assert!(lines.contains("reclaimed: a: silence"), "{lines}");
+    assert!(lines.contains("taken over: a: silence"), "{lines}");
 }
 
 #[test]
