@@ -55,7 +55,7 @@ gateway:
     fsGroupChangePolicy: OnRootMismatch
   envConfigMaps: [quotum-env]
   extraEnv: &variables
-    # For a dry run, in which quotum rejects no request (docs/production.md):
+    # For a dry run, in which quotum rejects no request (docs/dry-run.md):
     # - { name: QUOTUM_DRY_RUN, value: "true" }
     - name: QUOTUM_NODE
       valueFrom: { fieldRef: { fieldPath: metadata.name } }

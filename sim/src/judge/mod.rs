@@ -1,5 +1,5 @@
-//! The rules of docs/guarantees.md: how much the upstream may count, when a request that fits must be served, and when a
-//! pod must be ready.
+//! The rules of docs/internals/failure-rules.md: how much the upstream may count, when a request that fits must be
+//! served, and when a pod must be ready.
 //!
 //! Invariant: the inputs are the config, the operator's actions, the faults and the clients' results. The only inputs
 //! from the product are `Limit::held` and `held_ahead`. A commit that loosens a rule must change that page too.

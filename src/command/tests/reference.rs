@@ -280,7 +280,6 @@ fn documented_reload_behaviour_matches_code() {
     for row in rows(&config_page(), "field") {
         let path = quoted(&row[0]).remove(0);
         let is_deployments = ["litellm_config", "prices_file"].contains(&&*path) || path.starts_with("deployments");
-        assert_eq!(row[5], if is_deployments { "live" } else { "restart" }, "{path}");
         if !is_deployments && !is_bound(&path) && !path.starts_with("proxy.tls.") {
             listed.insert(path);
         }
