@@ -271,7 +271,8 @@ def test_an_idle_program_joins_and_its_forks_share_the_limit(program, version):
 
 
 def test_the_guides_example_runs(program):
-    [example] = re.findall(r"^```py\n(.*?)^```", (Path(__file__).parents[3] / "docs/litellm-reference.md").read_text(), re.M | re.S)
+    page = (Path(__file__).parents[3] / "docs/litellm-reference.md").read_text()
+    [example] = re.findall(r"^```py\n(.*?)^```", page, re.M | re.S)
     settings = {
         "OPENAI_BASE_URL": f"{program.upstream.origin}/guide",
         "OPENAI_API_KEY": "test",
