@@ -109,7 +109,7 @@ impl Accounts {
         marked.len() + 1
     }
 
-    /// Returns spare quota that this replica fetched after its handoff began, because the handoff may not include it.
+    /// Returns quota that was fetched or refunded after the handoff began, because the handoff may not include it.
     /// It goes to the caller's primary or, if no peer can be the primary, to the handoff target.
     pub(super) fn pass_on(&mut self, key: AccountKey, fleet: &Snapshot) {
         let Some(leaving) = fleet.leaving() else { return };

@@ -487,6 +487,31 @@ fn quota_fetched_after_the_handoff_does_not_leave_with_the_replica() {
 }
 
 #[test]
+fn refund_after_a_rejection_does_not_leave_with_the_replica() {
+    // An even amount is refunded through the lock-free wallet.
+    for (replicas, reserved) in [1, 2, 3].into_iter().flat_map(|it| [(it, 99), (it, 100)]) {
+        let mut world = World::new(replicas, reserved).reporting();
+        world.request(0, 7, reserved, WAIT);
+        world.deliver_all();
+        world.join(Timestamp::from_unix_ms(BEGIN + 4 * WINDOW), 0);
+        world.leave(0, replicas);
+        while !world.hand_over(0, usize::MAX) {
+            world.deliver_all();
+        }
+
+        world.request(0, 7, 2, WAIT);
+        world.deliver_all();
+        world.settle(0, 10);
+        world.deliver_all();
+        world.end(0);
+
+        world.request(replicas, 7, reserved - 10, WAIT);
+        world.deliver_all();
+        assert_eq!(world.held.len(), 1, "{reserved} reserved with {replicas} replicas");
+    }
+}
+
+#[test]
 fn incomplete_handoff_allocates_no_shares() {
     let mut world = World::new(1, 100);
     for caller in 0..10 {
