@@ -26,7 +26,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         draw: |seed| draw(seed, Preset::WholeLimit, Additions::draw(seed)),
         requires: Requires {
             sometimes: SOMETIMES,
-            judged: Some(Judged { admissions: 0.95, rejections: 0.5 }),
+            // Half of these plans' rejections come within 10 s of an event, where the rule promises nothing.
+            judged: Some(Judged { admissions: 0.95, rejections: 0.33 }),
             ..Requires::NOTHING
         },
     },
