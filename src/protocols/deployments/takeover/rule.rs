@@ -111,7 +111,8 @@ pub(crate) struct KnownUsage {
 }
 
 impl KnownUsage {
-    fn least(self) -> u64 {
+    /// Returns the usage that has certainly not been refunded.
+    pub(crate) fn least(self) -> u64 {
         self.used - self.maybe_refunded
     }
 }
@@ -166,7 +167,7 @@ impl Window {
     /// bounds, it is the value nearest to zero.
     fn gap(&self, unpublished: i128) -> i64 {
         let held = self.holdings.balances - i128::from(self.holdings.taken()) + unpublished;
-        let gap = held.max(self.least_left()).min(self.most_left()) - held;
+        let gap = held.max(self.least_left(self.unchanged_slices)).min(self.most_left()) - held;
 
         // Only a small positive gap is ignored. Rights that exist twice count however few they are.
         if (0..i128::from(self.usable / RESOLUTION)).contains(&gap) {
@@ -181,8 +182,9 @@ impl Window {
         self.usage.len() > 1
     }
 
-    /// A bucket has at least what it would have if it had been empty before any unexpired slice.
-    fn least_left(&self) -> i128 {
+    /// A bucket has at least what it would have if it had been empty before any unexpired slice, other than the
+    /// `skipped` newest ones. Refills that have repaid a debt look lost, so a takeover skips the slices without a change.
+    fn least_left(&self, skipped: usize) -> i128 {
         let slices = self.usage.len();
         // Going back from the newest slice, each step gives the refills of `count` slices minus their usage. A plain
         // window is one slice, for which that is the released amount minus its usage.
@@ -191,8 +193,7 @@ impl Window {
         for (usage, count) in self.usage.iter().zip(1..) {
             used += i128::from(if usage.is_incomplete { usage.least().max(self.amount) } else { usage.least() });
 
-            // Refills that have repaid a debt look lost, so only a period with a change counts.
-            if count > self.unchanged_slices || count == slices {
+            if count > skipped || count == slices {
                 least = least.max(i128::from(self.usable) * count as i128 / slices as i128 - used);
             }
         }
@@ -211,8 +212,9 @@ impl Window {
             level += i128::from(self.amount);
         }
 
-        // After a bucket was lowered, its earlier usage can exceed its capacity. That is no debt.
-        if self.is_bucket() { most.max(self.least_left()).max(0) } else { most }
+        // After a bucket was lowered, its earlier usage can exceed its capacity. That is no debt, so it keeps
+        // every later refill.
+        if self.is_bucket() { most.max(self.least_left(0)).max(0) } else { most }
     }
 }
 
@@ -297,6 +299,12 @@ mod tests {
         let used_under_the_old_amount = 500;
         assert_eq!(window(&[30, used_under_the_old_amount, 0], &[0]).certain_gap(), 70);
         assert_eq!(window(&[30, used_under_the_old_amount, 0], &[90]).certain_gap(), -20);
+    }
+
+    #[test]
+    fn lowered_bucket_keeps_a_refill_that_follows_the_last_change() {
+        let refilled = Window { unchanged_slices: 1, ..window(&[0, 500, 0], &[100]) };
+        assert_eq!(refilled.part_bounds(), PartBounds { least: 0, most: 0 });
     }
 
     fn holding() -> impl Strategy<Value = Holding> {
