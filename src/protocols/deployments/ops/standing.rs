@@ -60,10 +60,11 @@ impl Deployments {
             }
         };
 
-        // The usage of earlier fleets is in no row, and that of departed replicas may be only in the history.
+        // The usage of earlier fleets is in no row, and that of departed replicas may be only in the history. A stored
+        // total includes reservations that peers have refunded since.
         let has_history = slices.lifetime == 1 && (is_long_fixed(quota) || self.has_total(key, window));
         let knows_more = has_history && fleet.roster.stores_usage();
-        let used = if knows_more { used.max(self.known_usage(fleet, key, window).used) } else { used };
+        let used = if knows_more { used.max(self.known_usage(fleet, key, window).least()) } else { used };
 
         let spendable = balance.max(0) as u64;
         // Count only the quota that this replica owns, without the extra that `elastic` mode lets it spend. The peers'
