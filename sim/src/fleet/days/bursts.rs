@@ -24,6 +24,7 @@ impl World {
         let reserved = self.today().reserved;
         self.line(None, || format!("a burst begins, and must get {rest:?}"));
         self.days.burst = Some(Burst {
+            is_early: self.promised_amount().is_none(),
             started: self.at,
             rest,
             reserved_before: reserved,
@@ -43,6 +44,10 @@ impl World {
         if pods.is_empty() || self.day_at(burst.started) != self.day_at(self.at) {
             return;
         }
+        if burst.is_early {
+            self.days.delayed = self.at;
+        }
+
         let reserved = self.today().reserved;
         burst.rejections = if reserved == burst.reserved { burst.rejections + 1 } else { 0 };
         burst.reserved = reserved;

@@ -24,6 +24,8 @@ pub(super) struct DayRun {
     /// The last time at which a pod was joining, leaving, dead without confirmation, or running although declared dead.
     unsettled: Micros,
     crashed: Option<Micros>,
+    /// The last time at which a burst ran that had begun during a takeover. Its transfers delay that takeover.
+    delayed: Micros,
     /// Whether a new pod has given up on a peer during the current cut.
     gave_up: bool,
     burst: Option<Burst>,
@@ -63,6 +65,8 @@ struct Charge {
 /// A client that asks the pods in turn, and halves its requests whenever all have rejected one.
 #[derive(Clone, Copy, Debug)]
 struct Burst {
+    /// Whether it began before the day's amount was promised.
+    is_early: bool,
     started: Micros,
     /// What must be usable, if anything.
     rest: Option<u64>,

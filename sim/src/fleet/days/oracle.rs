@@ -268,7 +268,7 @@ impl World {
 
     /// Returns what must be usable now, if that is at least 2% of the amount.
     pub(super) fn promised_rest(&self) -> Option<u64> {
-        let amount = self.promised_amount()?;
+        let amount = self.promised_amount().filter(|_| self.days.delayed + self.ticks(TAKEOVER_TICKS) <= self.at)?;
         let number = self.day_at(self.at);
         let day = self.days.days.get(&number)?;
 
