@@ -51,6 +51,7 @@ class Server:
     def __init__(self, command, join, log, environment):
         self.port, self.admin = free_ports(2)
         self.log = log
+        self.takes_over = environment.get("QUOTUM_LOST_PODS") != "keep"
         own = {"JOIN": join, "QUOTUM_NODE": uuid.uuid4().hex, "QUOTUM_ADMIN_LISTEN": f"127.0.0.1:{self.admin}"}
         with log.open("w") as output:
             self.process = subprocess.Popen(
@@ -82,6 +83,12 @@ class Server:
 
     def owner(self):
         return until(lambda: get(self.admin, "/status"))["pod"]["owner"]
+
+    def wait_until_usage_is_stored(self):
+        """By default, a crash can forget the pod's last second. With `lost_pods: keep`, it forgets nothing."""
+        if self.takes_over:
+            due = get(self.admin, "/status")["now_unix_ms"] + 1_000
+            until(lambda: get(self.admin, "/status")["now_unix_ms"] >= due)
 
     def terminate(self):
         self.process.terminate()
@@ -122,6 +129,12 @@ def addresses(count):
 def one_pod(request):
     """The environment of a pod that has no peer to remember what it spent."""
     return gossip(*addresses(1)) if request.param == "seeds" else {}
+
+
+@pytest.fixture(params=["default", "keep"])
+def killed_pod(request, one_pod):
+    """The environment of `one_pod`, with and without the takeover."""
+    return {**one_pod, "QUOTUM_LOST_PODS": "keep"} if request.param == "keep" else one_pod
 
 
 @pytest.fixture
@@ -175,10 +188,11 @@ def test_sigterm_transfers_the_quota_to_another_pod(serve, peer, name):
 
 
 @pytest.mark.parametrize("name", ["uvicorn-lifespan", "gunicorn"])
-def test_another_worker_continues_when_the_owner_is_killed(serve, one_pod, name):
-    server = serve(*SEVERAL[name], **one_pod)
+def test_another_worker_continues_when_the_owner_is_killed(serve, killed_pod, name):
+    server = serve(*SEVERAL[name], **killed_pod)
     server.wait_for_workers(2)
     assert server.admitted("/spend/100", 20) == 20
+    server.wait_until_usage_is_stored()
     killed = server.owner()
     os.kill(killed, signal.SIGKILL)
     until(lambda: server.owner() != killed)
@@ -188,10 +202,11 @@ def test_another_worker_continues_when_the_owner_is_killed(serve, one_pod, name)
 
 
 @pytest.mark.parametrize("name", ["uvicorn-lifespan", "gunicorn"])
-def test_the_window_is_not_repeated_when_all_workers_are_killed(serve, one_pod, name):
-    server = serve(*SEVERAL[name], **one_pod)
+def test_the_window_is_not_repeated_when_all_workers_are_killed(serve, killed_pod, name):
+    server = serve(*SEVERAL[name], **killed_pod)
     workers = server.wait_for_workers(2)
     assert server.admitted("/spend/100", 20) == 20
+    server.wait_until_usage_is_stored()
     # Stopped first, so that neither takes over from the other.
     for number in (signal.SIGSTOP, signal.SIGKILL):
         for worker in workers:
@@ -200,15 +215,16 @@ def test_the_window_is_not_repeated_when_all_workers_are_killed(serve, one_pod, 
     assert 70 <= server.admitted("/spend/100", 120) <= 80
 
 
-def test_callers_do_not_get_their_limit_again_when_the_owner_is_killed(serve, one_pod):
-    server = serve(*SEVERAL["gunicorn"], **one_pod)
+def test_callers_get_their_minute_again_after_a_killed_owner_only_by_default(serve, killed_pod):
+    server = serve(*SEVERAL["gunicorn"], **killed_pod)
     server.wait_for_workers(2)
     in_a_window_with(15.0)
     assert server.admitted("/user/alice", 10) == 5
     killed = server.owner()
     os.kill(killed, signal.SIGKILL)
     until(lambda: server.owner() != killed)
-    assert server.admitted("/user/alice", 10) == 0
+    # A caller's minute is not stored.
+    assert server.admitted("/user/alice", 10) in (range(1, 6) if server.takes_over else [0])
 
 
 @pytest.mark.parametrize("preload", ["", "--preload"])
@@ -233,11 +249,12 @@ def test_a_recycled_owner_keeps_the_fleet_within_the_limit(serve, peer):
 
 
 @pytest.mark.parametrize("name", ["uvicorn-one-lifespan", "gunicorn-preload"])
-def test_a_killed_server_continues_from_its_state_directory(serve, one_pod, name, tmp_path):
-    environment = {**one_pod, "QUOTUM_NODE": uuid.uuid4().hex, "QUOTUM_STATE_DIR": str(tmp_path / "state")}
+def test_a_killed_server_continues_from_its_state_directory(serve, killed_pod, name, tmp_path):
+    environment = {**killed_pod, "QUOTUM_NODE": uuid.uuid4().hex, "QUOTUM_STATE_DIR": str(tmp_path / "state")}
     server = serve(*SERVERS[name], **environment)
     server.wait_for_workers(1)
     assert server.admitted("/spend/100", 60) == 60
+    server.wait_until_usage_is_stored()
     server.kill()
     server = serve(*SERVERS[name], **environment)
     server.wait_for_workers(1)
