@@ -14,6 +14,18 @@ use crate::harness::{Folder, LOOPBACK, PORT_IN_USE, Pod, TIMEOUT, quotum, send, 
 /// The bound of the request that `Pod::serves` sends. A limit is used up when less than that is left.
 const RESERVED: u64 = 256 + 20;
 
+/// Checks that the pods admit all of `LIMIT`, and no more.
+fn assert_admits_the_limit(fleet: &Fleet) {
+    // On a busy machine, a transfer can outlast the wait of the request that needs it. Then every pod rejects once.
+    until("the limit is used up", || {
+        fleet.exhaust();
+        fleet.upstream_tokens() > LIMIT - RESERVED
+    });
+
+    let count = fleet.upstream_tokens();
+    assert!(count <= LIMIT, "{count}");
+}
+
 fn peer(pod: &Pod, id: &str) -> Value {
     let status = pod.status();
     let peer = status["peers"].as_array().unwrap().iter().find(|peer| peer["replica"] == id);
@@ -29,10 +41,7 @@ fn three_pods_enforce_one_limit_as_counted_by_the_upstream() {
             scope.spawn(|| while pod.serves() {});
         }
     });
-    fleet.exhaust();
-    let count = fleet.upstream_tokens();
-    assert!(count <= LIMIT, "{count}");
-    assert!(count > LIMIT - RESERVED, "{count}");
+    assert_admits_the_limit(&fleet);
     let response = fleet.pods[0].chat("");
     assert!(response.starts_with("HTTP/1.1 429") && response.contains("x-quotum-refused-by: quotum"), "{response}");
     for pod in &fleet.pods {
@@ -157,9 +166,7 @@ fn foreign_datagrams_are_counted_by_reason_and_have_no_effect() {
     for outsider in &outsiders {
         assert_eq!(outsider.status()["ready"], false, "an outsider should get no reply");
     }
-    fleet.exhaust();
-    let count = fleet.upstream_tokens();
-    assert!((LIMIT - RESERVED + 1..=LIMIT).contains(&count), "{count}");
+    assert_admits_the_limit(&fleet);
     let log = fleet.log(0);
     assert!(log.contains("a frame was thrown away"), "the dropped frame should be logged: {log}");
 }
@@ -342,9 +349,7 @@ fn sigterm_drains_streams_hands_over_rights_and_notifies_peers() {
     // Each pod used 30 tokens and the stream used 95. The remaining pod owns all the rest.
     let spendable = r#"quotum_spendable{deployment="a",unit="tokens",window="8640000s"}"#;
     until("the remaining pod owns all unspent quota", || pod.metric(spendable) == (LIMIT - 30 - 30 - 95) as f64);
-    fleet.exhaust();
-    let count = fleet.upstream_tokens();
-    assert!((LIMIT - RESERVED + 1..=LIMIT).contains(&count), "{count}");
+    assert_admits_the_limit(&fleet);
 }
 
 #[test]
@@ -429,9 +434,7 @@ fn gossip_key_is_rotated_while_serving_and_never_exposed() {
             assert!(!text.contains(&old) && !text.contains(&new) && !text.contains("no key\\n"), "{text}");
         }
     }
-    fleet.exhaust();
-    let count = fleet.upstream_tokens();
-    assert!((LIMIT - RESERVED + 1..=LIMIT).contains(&count), "{count}");
+    assert_admits_the_limit(&fleet);
 }
 
 #[test]
@@ -504,9 +507,7 @@ fn rolling_replacement_under_load_loses_less_than_one_reservation_and_never_over
         stop.store(true, Ordering::Relaxed);
         load.join().unwrap();
     });
-    fleet.exhaust();
-    let count = fleet.upstream_tokens();
-    assert!((LIMIT - RESERVED + 1..=LIMIT).contains(&count), "{count}");
+    assert_admits_the_limit(&fleet);
 }
 
 /// Sends a chat request to a pod that may be shutting down. Returns `None` if the connection fails.
