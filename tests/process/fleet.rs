@@ -42,6 +42,7 @@ fn three_pods_enforce_one_limit_as_counted_by_the_upstream() {
         }
     });
     assert_admits_the_limit(&fleet);
+    let count = fleet.upstream_tokens();
     let response = fleet.pods[0].chat("");
     assert!(response.starts_with("HTTP/1.1 429") && response.contains("x-quotum-refused-by: quotum"), "{response}");
     for pod in &fleet.pods {
