@@ -31,7 +31,7 @@ function quotaPart(status, limit, quota, permille) {
   const unit = words(quota.unit), notes = [];
   if (quota.vested < quota.limit) notes.push(`${grouped(quota.vested)} released so far`);
   // If all peers are reachable, this margin is only recent usage that they have not reported yet.
-  const unreachable = hasSilentPeer(status) || status.peers.some((peer) => peer.gone_from_unix_ms > quota.window_start_unix_ms) || status.blocked.length
+  const unreachable = hasSilentPeer(status) || status.blocked.length
     ? Math.max(0, Math.min(quota.margin_unreachable, quota.remaining) - (quota.limit - quota.vested)) : 0;
   const held = quota.unusable ?? unreachable;
   if (held) notes.push(`${grouped(held)} ${quota.unusable ? "unusable" : "held by unreachable pods"}`);
