@@ -16,6 +16,9 @@ const RESERVED: u64 = 256 + 20;
 
 /// Checks that the pods admit all of `LIMIT`, and no more.
 fn assert_admits_the_limit(fleet: &Fleet) {
+    // This sends most of the requests, which can take longer than the timeout of `until`.
+    fleet.exhaust();
+
     // On a busy machine, a transfer can outlast the wait of the request that needs it. Then every pod rejects once.
     until("the limit is used up", || {
         fleet.exhaust();
