@@ -268,7 +268,13 @@ impl World {
 
     /// Returns what must be usable now, if that is at least 2% of the amount.
     pub(super) fn promised_rest(&self) -> Option<u64> {
-        let amount = self.promised_amount().filter(|_| self.days.delayed + self.ticks(TAKEOVER_TICKS) <= self.at)?;
+        // The transfers of a burst can delay a takeover that has already begun.
+        let takeover_ends = self.days.delayed + self.ticks(TAKEOVER_TICKS);
+        if self.at < takeover_ends {
+            return None;
+        }
+
+        let amount = self.promised_amount()?;
         let number = self.day_at(self.at);
         let day = self.days.days.get(&number)?;
 
