@@ -11,7 +11,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use quotum::ledger::{Directory, FirstWindow, LimitId, RosterSettings, Saved, Timestamp};
-use quotum::{BuildError, Claim, Limiter, Quota, Unit};
+use quotum::{BuildError, Claim, Limiter, Preset, Quota, Unit};
 
 use crate::fleet::{self, Fleet, ManualClock, address};
 use crate::size::size;
@@ -221,6 +221,37 @@ fn restarted_fleet_resumes_without_a_second_share() {
     assert!(used >= LIMIT - (LIMIT - before) / 8, "a crash costs an eighth of what was left at most: {used}");
     let (before, used) = crash_whole_fleet(false);
     assert_eq!(used, before + LIMIT, "without persisted state, `admit` allocates every share again");
+}
+
+/// A pod takes a part of an unlimited quota in any window, even in one that it joined too late to share.
+#[test]
+fn unlimited_quota_gives_a_restarted_pod_no_share_of_another() {
+    for preset in [Preset::WholeLimit, Preset::NeverExceed] {
+        let settings = RosterSettings { first_window: FirstWindow::Admit, ..RosterSettings::default() };
+        let folder = Folder::new();
+        let mut fleet = Fleet::new(Quota::tokens(LIMIT).per_minute(), START + 1_000);
+        fleet.second_quota = Some(Quota::requests(Quota::MAX_AMOUNT).per_minute());
+        fleet.state = Some(folder.0.clone());
+        fleet.preset = preset;
+
+        // The first pod spends the whole minute before the second one starts, and then restarts.
+        let first = fleet.start(0, Directory::Static, settings);
+        fleet.list(first, &[address(0)]);
+        fleet.run(30);
+        assert_eq!(fleet.drain_all(100), LIMIT);
+
+        for life in 0..2 {
+            let second = fleet.start(1, Directory::Static, settings);
+            for pod in [first, second] {
+                fleet.list(pod, &[address(0), address(1)]);
+            }
+            for _ in 0..30 {
+                fleet.run(1);
+                assert_eq!(fleet.drain_all(100), 0, "{preset:?}, life {life}");
+            }
+            fleet.kill(second);
+        }
+    }
 }
 
 #[test]
