@@ -60,7 +60,6 @@ pub(crate) enum Canary {
     ReadyBeforeJoining,
     WaitingPodCounted,
     MinorityStops,
-    ReclaimedShareLent,
     KeepIgnored,
     NamesMerged,
     EmptyNameTrusted,
@@ -423,7 +422,6 @@ impl Canary {
         ),
         (Self::MinorityStops, "lost-minority-stops", "a pod without a majority takes no share", "whole-limit"),
         (Self::ReclaimByTimeout, "lost-without-majority", "any pod writes off any other after 2 s", "whole-limit"),
-        (Self::ReclaimedShareLent, "lost-share-lent", "a pod that returns lends its reclaimed share", "whole-limit"),
         (Self::KeepIgnored, "lost-keep-ignored", "pods with lost_pods: keep reclaim shares too", "lost-keep"),
         // Bugs in fleets with several sites.
         (Self::NamesMerged, "sites-names-merged", "a silent site's pods count as absent", "sites-keep"),

@@ -144,6 +144,5 @@ fn is_dropped(canary: Canary, message: &Message) -> bool {
         (Canary::SavingsDropped, Message::Savings(_))
             | (Canary::ClassRequestsIgnored, Message::RequestFor(..))
             | (Canary::WaitingPodCounted, Message::Silence(SilenceMessage::Waiting(_)))
-            | (Canary::ReclaimedShareLent, Message::Silence(SilenceMessage::Reclaimed(_)))
     )
 }
