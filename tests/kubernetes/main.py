@@ -7,6 +7,7 @@ import time
 import traceback
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import budget
@@ -135,12 +136,14 @@ def main() -> int:
         images.build("released")
     cluster = Cluster(arguments.state, images)
     report("cluster", f"ready; logs go to {out}")
-    # Each start of LiteLLM keeps a core busy for half a minute, which would delay other scenarios' requests.
-    heavy = [name for name in names if name.startswith("litellm-")]
-    problems: dict[str, list[str]] = {}
+
+    run = partial(play, cluster=cluster, out=out, utilisation=arguments.utilisation)
+    light = [name for name in names if not name.startswith("litellm-")]
     with ThreadPoolExecutor(arguments.jobs) as pool:
-        for batch in ([name for name in names if name not in heavy], heavy):
-            problems.update(zip(batch, pool.map(lambda name: play(name, cluster, out, arguments.utilisation), batch)))
+        problems = dict(zip(light, pool.map(run, light)))
+    # Three pods of LiteLLM and their replacements can use two cores, so each of these scenarios runs alone.
+    problems.update({name: run(name) for name in names if name not in light})
+
     for name in names:
         for problem in problems[name]:
             print(f"FAILED {name}: {problem}")
