@@ -92,17 +92,19 @@ class Fleet(contextlib.ExitStack):
         own = {"QUOTUM_NODE": f"pod-{number}", "QUOTUM_GOSSIP_LISTEN": self.seeds[number], "QUOTUM_ADMIN_LISTEN": admin}
         return own | {"QUOTUM_SEEDS": ",".join(self.seeds)} | self.variables
 
-    def proxy(self, deployments: list[dict[str, Any]] | None = None, user_header: str = "") -> str:
-        """Starts `quotum serve`. With `user_header`, it requires KEY and counts each user."""
+    def proxy(self, deployments: list[dict[str, Any]] | None = None, user_header: str = "", requires_key: bool = False) -> str:
+        """Starts `quotum serve`. With `user_header`, it requires KEY and allows each user two requests."""
         limits = [{"unit": "tokens", "amount": LIMIT, "window": f"{self.window}s"}]
         usual = {"id": "one", "model": MODEL, "upstream": f"http://{self.upstream}/v1", "auth": "passthrough", "limits": limits}
         if self.window < 60:
             usual["wait"] = f"{self.window * 1000 // 12}ms"
         proxy = {"listen": new_address()}
+        key = {"sha256": hashlib.sha256(KEY.encode()).hexdigest()}
         if user_header:
-            key = {"sha256": hashlib.sha256(KEY.encode()).hexdigest(), "gateway": {"user": user_header}}
             rule = {"each": "user", "limits": [{"unit": "requests", "amount": 2, "kind": "year"}]}
-            proxy["callers_file"] = self.write({"keys": [key], "callers": [rule]})
+            proxy["callers_file"] = self.write({"keys": [key | {"gateway": {"user": user_header}}], "callers": [rule]})
+        elif requires_key:
+            proxy["callers_file"] = self.write({"keys": [key]})
         config = self.write({"proxy": proxy, "deployments": deployments or [usual]})
         self.start(QUOTUM, "serve", "--config", config, **self.pod_variables())
         return proxy["listen"]

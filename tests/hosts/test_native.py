@@ -52,7 +52,7 @@ class Native(unittest.TestCase):
         shared |= {"limits": [{"unit": unit, "amount": amount, "window": window}], "headers": {"x-stub-body-ms": "40"}}
         aws = {"aws": {"region": "us-east-1", "access_key_id": "dummy", "secret_access_key": "dummy"}}
         deployments = [shared | {"model": GEMINI, "api_key": "dummy"}, shared | {"model": CLAUDE, "auth": aws}]
-        self.urls = [f"http://{self.fleet.proxy(deployments, 'x-user')}" for _ in range(3)]
+        self.urls = [f"http://{self.fleet.proxy(deployments, requires_key=True)}" for _ in range(3)]
         self.fleet.wait()
         until("every pod has a share", lambda: all(get(admin, "/status")["has_share"] for admin in self.fleet.admins))
         return self.urls[0]
