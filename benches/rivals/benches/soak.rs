@@ -40,8 +40,9 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// allocator retains after a peak.
 const MAX_MEMORY_GROWTH: u64 = 4 << 20;
 
-/// The prompt's bytes of content, and its tokens (the same for the proxy and the stub).
-const CONTENT: usize = 50;
+/// The prompt's bytes of content, and its tokens. They are the same for the proxy and the stub, because the prompt is
+/// above the proxy's smallest bound of 256 tokens.
+const CONTENT: usize = 300;
 const PROMPT: u64 = CONTENT as u64 + 4 + 8 + 3;
 
 /// The `max_tokens` of a request, and the tokens actually generated.
