@@ -582,7 +582,7 @@ fn run_corpus(options: &Options) -> Result<u64, String> {
     let mut violations = 0;
     let work = |number: usize| {
         let entry: &corpus::Entry = &entries[number];
-        scenario(&entry.scenario).map(|scenario| (scenario, run_seed(scenario, entry.seed, true, None)))
+        scenario(&entry.scenario).map(|scenario| (scenario, run_seed(scenario, entry.seed, false, None)))
     };
 
     in_parallel(entries.len(), work, |number, result| {
