@@ -46,9 +46,8 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 /// A readiness probe slower than this means that the machine stalled.
 pub(crate) const STALLED_MS: u64 = 250;
 
-/// How long a pod keeps serving after SIGTERM (its `linger`). If a readiness probe takes longer, the balancer may have
-/// noticed a shutdown too late, so failed requests are excused.
-pub(crate) const LINGER_MS: u64 = 1_000;
+/// How long a pod keeps serving after SIGTERM.
+const LINGER: Duration = Duration::from_secs(1);
 
 /// The timeout for a request, and for a pod that drains. Both may include a queue and a stream of 40 s each.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(100);
@@ -106,6 +105,16 @@ struct Member {
     gone: AtomicBool,
     /// The slowest successful `/readyz` probe, in ms.
     slowest_ms: AtomicU64,
+    /// Whether the balancer took longer than [`LINGER`] to notice that the pod was no longer ready.
+    was_noticed_late: AtomicBool,
+}
+
+impl Member {
+    /// Records whether the balancer was late. The shutdown can have begun just after the last successful probe was sent.
+    fn notice_shutdown(&self, last_ready: Option<Instant>) {
+        let is_late = last_ready.is_some_and(|sent| sent.elapsed() > LINGER);
+        self.was_noticed_late.fetch_or(is_late, Ordering::Relaxed);
+    }
 }
 
 /// A pod.
@@ -204,6 +213,7 @@ impl Fleet {
             ready: AtomicBool::new(false),
             gone: AtomicBool::new(false),
             slowest_ms: AtomicU64::new(0),
+            was_noticed_late: AtomicBool::new(false),
         });
         tokio::spawn(probe_readiness(Arc::clone(&member), admin));
         self.members().push(Arc::clone(&member));
@@ -234,11 +244,12 @@ impl Fleet {
             None => format!("limits: [{{ unit: tokens, amount: {LIMIT}, window: {}ms }}]", self.window_ms()),
         };
         Ok(format!(
-            "node: {{ name: {}-{slot} }}\n{}proxy: {{ listen: '{ip}:0', open: true, linger: 1s }}\n\
+            "node: {{ name: {}-{slot} }}\n{}proxy: {{ listen: '{ip}:0', open: true, linger: {}s }}\n\
              admin: {{ listen: '{ip}:0' }}\ndeployments:\n  - id: m\n    model: m\n    upstream: http://{}/v1\n    \
              reserve: bound\n    edge: {EDGE_MS}ms\n    {limit}\n",
             self.name,
             if self.kind.seeds == Seeds::Nowhere { "" } else { &gossip },
+            LINGER.as_secs(),
             self.stub_at,
         ))
     }
@@ -298,6 +309,11 @@ impl Fleet {
     /// Returns the slowest successful readiness probe of any pod, in ms.
     pub(crate) fn slowest_ms(&self) -> u64 {
         self.members().iter().map(|member| member.slowest_ms.load(Ordering::Relaxed)).max().unwrap_or(0)
+    }
+
+    /// Returns whether the balancer may have used a pod for longer than its `linger`, which excuses failed requests.
+    pub(crate) fn balancer_was_late(&self) -> bool {
+        self.members().iter().any(|member| member.was_noticed_late.load(Ordering::Relaxed))
     }
 
     /// Starts the load. It runs until a value is sent on the returned channel.
@@ -461,18 +477,25 @@ async fn start(
 async fn probe_readiness(member: Arc<Member>, admin: SocketAddr) {
     let admin = Callers::new(admin);
     let ask = Ask { path: "/readyz", headers: Vec::new(), body: Default::default() };
+    let mut last_ready = None;
     while !member.gone.load(Ordering::Relaxed) {
         let begun = Instant::now();
         let response = tokio::time::timeout(PROBE_TIMEOUT, admin.ask(&ask)).await;
         let ready = matches!(&response, Ok(Ok(response)) if response.status() == 200);
+
         if ready {
             member.slowest_ms.fetch_max(begun.elapsed().as_millis() as u64, Ordering::Relaxed);
+            last_ready = Some(begun);
+        } else {
+            member.notice_shutdown(last_ready.take());
         }
+
         if !member.gone.load(Ordering::Relaxed) {
             member.ready.store(ready, Ordering::Relaxed);
         }
         tokio::time::sleep(PROBE_EVERY).await;
     }
+    member.notice_shutdown(last_ready);
 }
 
 async fn request(member: Arc<Member>, outcomes: Arc<Mutex<Outcomes>>, number: u64) {

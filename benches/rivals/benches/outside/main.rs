@@ -17,8 +17,9 @@
 //! that need DNS are skipped. The table shows which method was used.
 //!
 //! A stalled machine does not fail the test. If a readiness probe takes over 250 ms, utilization is reported but not
-//! checked. Over 1 s, the same goes for failed requests. Requests that take longer than `edge` to reach the upstream
-//! are shown as late. After a stall, they may count in the window in which they were sent.
+//! checked. The same goes for failed requests if the balancer takes over 1 s to notice a shutdown. Requests that take
+//! longer than `edge` to reach the upstream are shown as late. After a stall, they may count in the window in which
+//! they were sent.
 //!
 //! Exits with 1 if a check fails or a case cannot run, and with 2 if no case can run.
 
@@ -35,7 +36,7 @@ use std::time::Duration;
 use quotum_bench::{Failure, Folder, quotum};
 
 use cases::{CASES, Case, Expects};
-use fleet::{EDGE_MS, Environment, Fleet, LIMIT, LINGER_MS, OVERLOAD, Outcomes, STALLED_MS, Seeds};
+use fleet::{EDGE_MS, Environment, Fleet, LIMIT, OVERLOAD, Outcomes, STALLED_MS, Seeds};
 use net::HostNetwork;
 
 /// The window length in a full run and with `--quick`.
@@ -218,13 +219,9 @@ async fn attempt(site: Arc<Environment>, number: u8, case: &'static Case) -> Res
         _ => {}
     }
     if case.expects == Expects::Graceful {
-        let probes_were_timely = slowest <= LINGER_MS;
-        wrong.extend(
-            met.failed
-                .iter()
-                .take(if probes_were_timely { 3 } else { 0 })
-                .map(|failed| format!("{} failed: {failed}", met.failed.len())),
-        );
+        if !fleet.balancer_was_late() {
+            wrong.extend(met.failed.iter().take(3).map(|failed| format!("{} failed: {failed}", met.failed.len())));
+        }
         if least < MIN_UTILIZATION && !stalled {
             wrong.push(format!(
                 "a window used only {:.2}% of the limit, expected at least {:.0}%",
@@ -233,7 +230,7 @@ async fn attempt(site: Arc<Environment>, number: u8, case: &'static Case) -> Res
             ));
         }
     }
-    let verdict = match (wrong.is_empty(), case.expects, least < MIN_UTILIZATION) {
+    let verdict = match (wrong.is_empty(), case.expects, least < MIN_UTILIZATION || !met.failed.is_empty()) {
         (false, ..) => "FAILED",
         (true, Expects::Graceful, true) => "not checked: the machine stalled",
         (true, Expects::Over | Expects::ShareSpentTwice, _) if over == 0 => "not checked: the machine stalled",

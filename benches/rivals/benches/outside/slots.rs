@@ -70,10 +70,11 @@ pub(crate) async fn run(
     if is_underused && slowest <= super::fleet::STALLED_MS {
         wrong.push(format!("{name}: only {:.1}% of the slot time was used", used * 100.0));
     }
-    if let Some(first) = failed.first().filter(|_| name != "slots-killed" && slowest <= super::fleet::LINGER_MS) {
-        wrong.push(format!("{name}: {} requests failed, first: {first}", failed.len()));
+    let has_failures = name != "slots-killed" && !failed.is_empty();
+    if has_failures && !fleet.balancer_was_late() {
+        wrong.push(format!("{name}: {} requests failed, first: {}", failed.len(), failed[0]));
     }
-    let verdict = match (wrong.is_empty(), is_underused) {
+    let verdict = match (wrong.is_empty(), is_underused || has_failures) {
         (false, _) => "FAILED",
         (true, true) => "not checked: the machine stalled",
         (true, false) => "passed",
