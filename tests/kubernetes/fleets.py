@@ -63,12 +63,15 @@ class Fleet:
     port: int
     # Whether its limit is a token bucket instead of fixed windows.
     has_bucket = False
+    # Whether clients connect to an application's own server, which closes idle connections without notice at SIGTERM.
+    has_own_server = False
 
     def __init__(self, namespace: Namespace, traffic: Traffic, options: Options) -> None:
         self.namespace, self.traffic, self.options = namespace, traffic, options
         self.folder, self.kubectl = namespace.folder, namespace.kubectl
         self.gossip_key = secrets.token_hex(32)
         traffic.api_key = f"sk-{secrets.token_hex(24)}"
+        traffic.reconnects = self.has_own_server
 
     def install(self) -> None:
         """Starts the load as soon as the first pod is ready."""
@@ -232,6 +235,7 @@ class Embedded(Fleet):
     """A FastAPI application in an ordinary Deployment, with deploy/embedded and its example.yaml."""
 
     image, deployment, port = "fastapi", "litellm", 8080  # example.yaml names the Deployment.
+    has_own_server = True
 
     def container(self) -> dict:
         server = ["-m", "uvicorn", "app:app", "--host=0.0.0.0", f"--port={self.port}", "--no-access-log"]

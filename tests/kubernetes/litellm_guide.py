@@ -38,6 +38,7 @@ class ChartValues(Fleet):
     """A Deployment with the fields that LiteLLM's chart takes from the values under `gateway`. It has no database."""
 
     image, deployment, port = "litellm", "litellm-litellm-gateway", 4000
+    has_own_server = True
 
     def apply(self) -> None:
         self.shell = GuideShell(self.namespace)

@@ -8,6 +8,7 @@ import re
 import ssl
 import threading
 import time
+from dataclasses import dataclass
 
 # The control plane's address, which every pod can reach.
 HOST = "10.77.0.1"
@@ -26,6 +27,16 @@ RESPONSE = json.dumps(
     }
 )
 
+# The results of a request whose connection the server closed.
+CLOSED = {"IncompleteReadError", "ConnectionResetError", "BrokenPipeError"}
+
+
+@dataclass
+class Connection:
+    reader: asyncio.StreamReader
+    writer: asyncio.StreamWriter
+    idle_since: float = 0
+
 
 async def read_message(reader: asyncio.StreamReader) -> str:
     """Reads one HTTP message and returns its headers in lower case."""
@@ -42,7 +53,7 @@ def message(first_lines: str, body: str) -> bytes:
 
 
 class Traffic:
-    """Sends requests to `target` once that is set. Half of them reuse connections, as SDKs do. None is retried."""
+    """Sends requests to `target` once that is set. Half of them reuse connections, as SDKs do."""
 
     def __init__(self, window: int) -> None:
         self.rate = OVERLOAD * REQUESTS / window
@@ -50,10 +61,11 @@ class Traffic:
         self.tls: ssl.SSLContext | None = None
         self.api_key = ""
         self.body = REQUEST
+        self.reconnects = False  # Whether a request is sent again if the server closes its reused connection.
         self.arrivals: list[float] = []  # When the upstream received each request.
         self.upstream_key = ""  # The API key that the upstream received last.
         self.results: list[tuple[float, str]] = []  # When each request was sent, and its status or error.
-        self._idle: list[tuple[asyncio.StreamReader, asyncio.StreamWriter, float]] = []
+        self._idle: list[Connection] = []
         self._requests: dict[asyncio.Task, float] = {}  # The running requests, and when each was sent.
         self._loop = asyncio.new_event_loop()
         self._server = self._loop.run_until_complete(asyncio.start_server(self._upstream, HOST, 0))
@@ -87,27 +99,39 @@ class Traffic:
                 self._requests[task] = sent
                 task.add_done_callback(self._requests.pop)
 
-    async def _connect(self, target: tuple[str, int], keep: bool) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        while keep and self._idle:
-            reader, writer, since = self._idle.pop()
-            if not reader.at_eof() and not reader.exception() and time.monotonic() - since < 4:
-                return reader, writer
-            writer.close()
-        return await asyncio.wait_for(asyncio.open_connection(*target, ssl=self.tls), 5)
+    def _idle_connection(self) -> Connection | None:
+        while self._idle:
+            connection = self._idle.pop()
+            is_open = not connection.reader.at_eof() and not connection.reader.exception()
+            if is_open and time.monotonic() - connection.idle_since < 4:
+                return connection
+            connection.writer.close()
+        return None
 
     async def _request(self, target: tuple[str, int], sent: float, keep: bool) -> None:
-        writer = None
-        try:
-            reader, writer = await self._connect(target, keep)
-            first_lines = f"POST /v1/chat/completions HTTP/1.1\r\nhost: quotum\r\nauthorization: Bearer {self.api_key}"
-            writer.write(message(first_lines, json.dumps(self.body)))
-            headers = await asyncio.wait_for(read_message(reader), 70)
-            result = headers.split()[1]
-            if keep and "connection: close" not in headers:
-                self._idle.append((reader, writer, time.monotonic()))
-                writer = None
-        except (OSError, EOFError, asyncio.TimeoutError) as error:
-            result = type(error).__name__
-        if writer:
-            writer.close()
+        reused = self._idle_connection() if keep else None
+        result = await self._exchange(target, reused, keep)
+
+        if reused and self.reconnects and result in CLOSED:
+            result = await self._exchange(target, None, keep)
         self.results.append((sent, result))
+
+    async def _exchange(self, target: tuple[str, int], connection: Connection | None, keep: bool) -> str:
+        """Sends one request, on a new connection if none is given, and returns its status or error."""
+        try:
+            if not connection:
+                connection = Connection(*await asyncio.wait_for(asyncio.open_connection(*target, ssl=self.tls), 5))
+            first_lines = f"POST /v1/chat/completions HTTP/1.1\r\nhost: quotum\r\nauthorization: Bearer {self.api_key}"
+            connection.writer.write(message(first_lines, json.dumps(self.body)))
+            headers = await asyncio.wait_for(read_message(connection.reader), 70)
+        except (OSError, EOFError, asyncio.TimeoutError) as error:
+            if connection:
+                connection.writer.close()
+            return type(error).__name__
+
+        if keep and "connection: close" not in headers:
+            connection.idle_since = time.monotonic()
+            self._idle.append(connection)
+        else:
+            connection.writer.close()
+        return headers.split()[1]
