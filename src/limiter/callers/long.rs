@@ -66,6 +66,11 @@ impl Future for Decision<'_> {
         let Some(ticket) = self.ticket else { return Poll::Pending };
         let decision = ready!(self.inner.lock().usage_waiters.poll(ticket, cx.waker()));
         self.ticket = None;
+
+        // From here on, the permit's holder reports whether the reservation is in flight.
+        if let (Ok(()), Some(Request { key, cost, .. })) = (decision, self.request) {
+            self.inner.with_core(|core, _| core.ledger.usage_mut().track(key, cost, false));
+        }
         Poll::Ready(decision)
     }
 }
@@ -77,6 +82,7 @@ impl Drop for Decision<'_> {
         self.inner.with_core(|core, now| match (core.usage_waiters.remove(&ticket), self.request) {
             (Some(Ok(())), Some(Request { key, limit, cost, .. })) => {
                 core.ledger.usage_mut().settle(key, limit, cost, 0, now);
+                core.ledger.usage_mut().track(key, cost, false);
             }
             (_, Some(request)) => core.ledger.usage_mut().cancel(request.key, ticket),
             (_, None) => {}

@@ -39,8 +39,7 @@ pub(super) struct Open {
     pub(super) waiters: Vec<Waiter>,
     /// The latest round of requests for loans, while there are waiters.
     pub(super) round: Option<Round>,
-    /// The sum of all reachable peers' recent replies.
-    pub(super) survey: Temporary<Totals>,
+    pub(super) survey: Temporary<Survey>,
     /// The credit to keep for a request that could not wait for it, and may be repeated.
     pub(super) kept: Temporary<u64>,
     /// Recent refunds that had no permit. Another pod may have refunded the same usage at the same time.
@@ -128,6 +127,15 @@ pub(super) struct Round {
 pub(super) struct Totals {
     pub(super) credit: u64,
     pub(super) in_flight: u64,
+}
+
+/// What the recent replies of all reachable peers have shown.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Survey {
+    /// The sum of the peers' credit.
+    pub(super) credit: u64,
+    /// The fleet's usage that no refund can reduce: all but credit, loans in transit and reservations in flight.
+    pub(super) settled: u64,
 }
 
 impl Open {

@@ -193,15 +193,18 @@ impl LongWindowState {
             spent.map(|spent| share.saturating_sub(spent)).fold(0, u64::saturating_add)
         });
 
-        // Prefer the sum from the peers' recent replies to a request for loans (the survey) over their last updates.
-        let surveyed = self.open.get(key).and_then(|open| {
-            Some(open.survey.get(self.clock.steady_at(now))?.in_flight.saturating_add(open.in_flight))
-        });
-        let in_flight = surveyed.unwrap_or_else(|| self.reserved(key).in_flight);
+        // Prefer the peers' recent replies to a request for loans (the survey) over their last updates. Whatever has
+        // been charged or lent since then may still be refunded.
+        let used = clamp(i128::from(limit) - left);
+        let survey = self.open.get(key).and_then(|open| open.survey.get(self.clock.steady_at(now)));
+        let in_flight = match survey {
+            Some(survey) => used.saturating_sub(survey.settled),
+            None => self.reserved(key).in_flight,
+        };
 
         // What is out of reach and what is available here cannot add up to more than the fleet has left.
         let unreachable = unreachable.min(clamp(left) - available);
-        Figures { used: clamp(i128::from(limit) - left), available, unreachable, in_flight }
+        Figures { used, available, unreachable, in_flight }
     }
 
     /// Returns what the fleet has left, including the credit that peers have recently reported.

@@ -7,7 +7,7 @@ use super::{LongWindowState, Urgency};
 use crate::protocols::long_windows::key::{AccountKey, PodId};
 use crate::protocols::long_windows::loans::Lent;
 use crate::protocols::long_windows::message::{Message, Reply};
-use crate::protocols::long_windows::open::{Open, Purpose, Rejection, Round, Temporary, Totals, Waiter};
+use crate::protocols::long_windows::open::{Open, Purpose, Rejection, Round, Survey, Temporary, Totals, Waiter};
 use crate::protocols::long_windows::rule::clamp;
 use crate::quota::EPSILON;
 
@@ -82,7 +82,12 @@ impl LongWindowState {
     fn try_serve(&mut self, key: AccountKey, waiter: Waiter) -> bool {
         let Waiter { limit, cost, .. } = waiter;
         match waiter.purpose {
-            Purpose::Reserve(ticket) if self.spend(key, limit, cost) => self.decisions.push_back((ticket, Ok(()))),
+            Purpose::Reserve(ticket) if self.spend(key, limit, cost) => {
+                // A peer may ask before the request has been woken, and must not take the amount for settled usage.
+                let open = self.open.entry(key).or_default();
+                open.in_flight = open.in_flight.saturating_add(cost);
+                self.decisions.push_back((ticket, Ok(())));
+            }
             Purpose::Prefetch if self.spend(key, limit, cost) => {
                 // No request uses the amount yet, so it becomes credit that is kept for the retry.
                 let open = self.open.entry(key).or_default();
@@ -116,7 +121,8 @@ impl LongWindowState {
     fn conclude(&mut self, key: AccountKey, round: &mut Round, waiters: &mut Vec<Waiter>) {
         // Keep the peers' totals (the survey) for a moment, so that further requests are rejected without a round.
         if !self.members.peers.is_empty() {
-            self.open.entry(key).or_default().survey.set(round.totals, self.now);
+            let survey = self.survey(&key, round.totals);
+            self.open.entry(key).or_default().survey.set(survey, self.now);
         }
 
         // No peer could lend, and the other shares are out of reach, so even a request that fits would wait in vain.
@@ -129,6 +135,20 @@ impl LongWindowState {
             }
             fits && !is_dry
         });
+    }
+
+    fn survey(&self, key: &AccountKey, peers: Totals) -> Survey {
+        let own_in_flight = self.open.get(key).map_or(0, |open| open.in_flight);
+        let refundable = [peers.credit, peers.in_flight, own_in_flight, self.loans_in_transit(key, None)];
+        let settled = refundable.into_iter().fold(clamp(self.used(key)), u64::saturating_sub);
+        Survey { credit: peers.credit, settled }
+    }
+
+    /// Returns the sum of this pod's unacknowledged loans from an account, apart from the one with this number.
+    fn loans_in_transit(&self, key: &AccountKey, except: Option<u64>) -> u64 {
+        let lent = self.members.peers.values().flat_map(|peer| &peer.loans.lent);
+        let counted = lent.filter(|(number, lent)| lent.key == *key && Some(**number) != except);
+        counted.map(|(_, lent)| lent.amount).fold(0, u64::saturating_add)
     }
 
     /// Returns how much this pod lacks for the waiters that the fleet can serve.
@@ -257,11 +277,9 @@ impl LongWindowState {
         let is_busy = is_joining || self.is_passing_share() || (ranks_first && open.is_some_and(Open::is_borrowing));
 
         let (credit, in_flight) = open.map_or((0, 0), |open| (open.own.credit, open.in_flight));
-        let lent = self.members.peers.values().flat_map(|peer| &peer.loans.lent);
         // Unacknowledged loans are charged but unspent, so they count as credit. The one in this reply is sent
         // separately.
-        let in_transit = lent.filter(|(other, lent)| lent.key == key && **other != number).map(|(_, lent)| lent.amount);
-        let credit = in_transit.fold(credit, u64::saturating_add);
+        let credit = credit.saturating_add(self.loans_in_transit(&key, Some(number)));
 
         let row = self.table.row(&key, self.members.writer());
         self.outbox.push_back((to, Message::Reply(Reply { ask, key, row, loan, credit, in_flight, is_busy })));

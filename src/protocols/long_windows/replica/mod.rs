@@ -251,7 +251,8 @@ impl LongWindowState {
         self.outbox.pop_front()
     }
 
-    /// Returns the next waiting request that has been admitted or rejected.
+    /// Returns the next waiting request that has been admitted or rejected. An admitted reservation counts as in flight,
+    /// until [`LongWindowState::track`] ends that.
     pub(crate) fn poll_decision(&mut self) -> Option<(Ticket, Result<(), Rejection>)> {
         self.decisions.pop_front()
     }

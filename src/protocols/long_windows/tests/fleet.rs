@@ -71,7 +71,7 @@ pub(super) struct Fleet {
     pub(super) bytes: usize,
 }
 
-const fn id(pod: usize) -> PodId {
+pub(super) const fn id(pod: usize) -> PodId {
     pod as PodId + 1
 }
 
@@ -213,7 +213,10 @@ impl Fleet {
             let (request, is_reserved) = self.pods[pod].waiting.remove(&ticket).unwrap();
             match decision {
                 Ok(()) if is_reserved => self.grant(pod, request),
-                Ok(()) => self.back_up(pod, request),
+                Ok(()) => {
+                    self.pods[pod].replica.track(request.key, request.cost, false);
+                    self.back_up(pod, request);
+                }
                 Err(why) => {
                     let me = &mut self.pods[pod];
                     me.rejected.push(why);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::fleet::{DAY, Fleet, Life, START, account};
+use super::fleet::{DAY, Fleet, Life, START, account, id};
 use crate::protocols::long_windows::{Outcome, Rejection, Request, View};
 
 #[test]
@@ -39,6 +39,38 @@ fn pod_that_has_not_asked_its_peers_tells_their_reservations_from_settled_usage(
         let figures = fleet.pods[1].replica.figures(&key, 90, fleet.now);
         assert_eq!((figures.used, figures.in_flight), (88, in_flight));
     }
+}
+
+#[test]
+fn what_a_peer_reserves_or_borrows_just_after_a_rejection_is_not_taken_for_settled_usage() {
+    for (pods, cost) in [(2, 5), (2, 55), (3, 5), (3, 55)] {
+        let (mut fleet, key) = (Fleet::new(pods), account(1));
+        assert_eq!(fleet.acquire(0, key, 90, 30), Ok(()));
+        fleet.pods[0].replica.track(key, 30, true);
+        assert_eq!(fleet.acquire(1, key, 90, 88), Err(Rejection::Exhausted));
+
+        assert_eq!(fleet.acquire(0, key, 90, cost), Ok(()));
+        fleet.pods[0].replica.track(key, cost, true);
+        fleet.run(3);
+        let figures = fleet.pods[1].replica.figures(&key, 90, fleet.now);
+        assert_eq!((figures.used, figures.in_flight), (30 + cost, 30 + cost), "{pods} pods");
+    }
+}
+
+#[test]
+fn borrowed_reservation_is_in_flight_before_its_request_is_woken() {
+    let (mut fleet, key) = (Fleet::new(2), account(1));
+    let request = Request { key, limit: 90, cost: 60, may_wait: true };
+    assert!(matches!(fleet.pods[0].replica.reserve(request, fleet.now), Outcome::Queued(_)));
+
+    // The result stays uncollected, as it does until the request's task runs.
+    for from in [0, 1, 0, 1] {
+        while let Some((_, message)) = fleet.pods[from].replica.poll_transmit() {
+            fleet.pods[1 - from].replica.handle_message(id(from), message, fleet.now);
+        }
+    }
+    let figures = fleet.pods[0].replica.figures(&key, 90, fleet.now);
+    assert_eq!((figures.used, figures.in_flight), (60, 60));
 }
 
 #[test]
