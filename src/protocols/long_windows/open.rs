@@ -129,7 +129,7 @@ pub(super) struct Totals {
     pub(super) in_flight: u64,
 }
 
-/// What the recent replies of all reachable peers have shown.
+/// The result of a round of requests for loans to which all reachable peers have replied.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Survey {
     /// The sum of the peers' credit.

@@ -137,6 +137,7 @@ impl LongWindowState {
         });
     }
 
+    /// Returns the result of a completed round, given the sums of the replies.
     fn survey(&self, key: &AccountKey, peers: Totals) -> Survey {
         let own_in_flight = self.open.get(key).map_or(0, |open| open.in_flight);
         let refundable = [peers.credit, peers.in_flight, own_in_flight, self.loans_in_transit(key, None)];
