@@ -72,7 +72,8 @@ fn read(path: &Path) -> io::Result<File> {
     if file.version == VERSION { Ok(file) } else { Err(io::Error::other("it is from a later release")) }
 }
 
-/// Continues the responses that earlier processes have stored.
+/// Continues the responses that earlier processes have stored. If it is cancelled, it leaves the files that it has not
+/// yet taken to the next process.
 pub(super) async fn resume(folder: PathBuf, limiter: Limiter, proxy: Arc<Proxy>) {
     let is_ours = |name: &str| name.starts_with(PREFIX) && name.ends_with(".json");
     let files = fs::read_dir(folder).into_iter().flatten().flatten();

@@ -125,7 +125,7 @@ impl Pod {
     pub(super) fn serve_with(&self, listener: impl Listener, tls: Option<Arc<Tls>>, threads: Threads) -> Serving {
         let mut serving = self.begin();
         if let Some(folder) = self.state_dir.clone() {
-            tokio::spawn(background_files::resume(folder, self.limiter.clone(), self.proxy.clone()));
+            serving.resuming.spawn(background_files::resume(folder, self.limiter.clone(), self.proxy.clone()));
         }
 
         let listener_config =
@@ -146,6 +146,7 @@ impl Pod {
             leaving: Leaving::default(),
             stop: watch::Sender::new(false),
             ports: JoinSet::new(),
+            resuming: JoinSet::new(),
             linger: self.linger,
             drain: self.drain,
         }
@@ -163,6 +164,8 @@ pub struct Serving {
     stop: watch::Sender<bool>,
     /// One accept loop per port. They normally run until `stop` is set.
     ports: JoinSet<io::Result<()>>,
+    /// The task that continues the background responses of earlier processes.
+    resuming: JoinSet<()>,
     linger: Duration,
     drain: Duration,
 }
@@ -200,6 +203,9 @@ impl Serving {
             tracing::warn!(event = "cut_off", ?drain, "aborting requests in flight: they took longer than proxy.drain");
             self.ports.shutdown().await;
         }
+
+        // Once this task has ended, each stored response is either still in its file or among the pending ones.
+        self.resuming.shutdown().await;
 
         // Before leaving, so that peers still get the corrected charges.
         let mut running = self.pending.close().await;

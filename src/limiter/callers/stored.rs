@@ -77,7 +77,8 @@ impl Voucher {
         Self(account)
     }
 
-    /// Returns whether this process got the right, or `None` while the fleet cannot decide that.
+    /// Returns whether this process got the right, or `None` while the fleet cannot decide that. The voucher stays
+    /// valid after `None`, and if the future is dropped.
     pub(crate) async fn redeem(&self, limiter: &Limiter) -> Option<bool> {
         let key = self.0.key();
         // Issuing took the first of the account's two units, and redeeming takes the second.
@@ -97,13 +98,71 @@ impl Voucher {
         }
 
         // This pod's share may be too small for the last unit, so it may have to borrow from a peer.
-        if let Some(loan) = limiter.inner.reserve_long(Request { key, limit, cost: 1, may_wait: true }).ok()? {
+        let request = Request { key, limit, cost: 1, may_wait: true };
+        if let Some(loan) = limiter.inner.reserve_long(request).ok()? {
             loan.await.ok()?;
         }
+
         // The redemption must survive a crash of this pod, or another could redeem the voucher again.
+        let mut redemption = Redemption { limiter, request, is_backed_up: false };
         if let Some(backup) = limiter.inner.await_backup() {
             backup.await.ok()?;
         }
+        redemption.is_backed_up = true;
         Some(true)
+    }
+}
+
+/// The reservation of a voucher's second unit. It is refunded when dropped, unless it has been backed up.
+struct Redemption<'a> {
+    limiter: &'a Limiter,
+    request: Request,
+    is_backed_up: bool,
+}
+
+impl Drop for Redemption<'_> {
+    fn drop(&mut self) {
+        if !self.is_backed_up {
+            let Request { key, limit, cost, .. } = self.request;
+            self.limiter.inner.with_core(|core, now| core.ledger.usage_mut().settle(key, limit, cost, 0, now));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+    use crate::Clock;
+
+    struct Stopped;
+
+    impl Clock for Stopped {
+        fn now(&self) -> Timestamp {
+            Timestamp::from_unix_ms(60_000_000)
+        }
+    }
+
+    #[test]
+    fn voucher_stays_valid_until_a_redemption_is_backed_up() {
+        let limiter = Limiter::builder().clock(Stopped).build().unwrap();
+        let voucher = Voucher::issue(&limiter, 1, Duration::from_secs(60));
+        // A pod without peers gets its share in this step.
+        limiter.with_ledger(|ledger, now| ledger.close_all_old(now));
+
+        // Nothing writes this log, so a redemption waits for it.
+        limiter.with_ledger(|ledger, _| {
+            ledger.drive();
+            ledger.usage_mut().enable_log();
+        });
+        for _ in 0..2 {
+            assert_eq!(voucher.redeem(&limiter).now_or_never(), None, "it waits for the backup, and is dropped");
+        }
+
+        // Without a background loop, nothing waits.
+        limiter.with_ledger(|ledger, now| ledger.detach(now));
+        assert_eq!(voucher.redeem(&limiter).now_or_never(), Some(Some(true)));
+        assert_eq!(voucher.redeem(&limiter).now_or_never(), Some(Some(false)));
     }
 }
