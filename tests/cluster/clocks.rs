@@ -10,6 +10,7 @@ use quotum::{Claim, Clock, Limiter, Quota, Timestamp};
 use tokio::time::Instant;
 
 use crate::gossip::{TestNet, bind_socket, config, next_poll, until};
+use crate::size::cases;
 
 const HOUR: i64 = 3_600_000;
 const LIMIT: u64 = 90;
@@ -107,7 +108,7 @@ async fn one_clock_that_steps_changes_no_result_and_is_named_by_every_pod() {
 
 #[tokio::test(start_paused = true)]
 async fn a_step_of_all_clocks_is_followed_after_a_minute_or_ends_in_a_restart() {
-    for (offset_ms, followed_ms) in [(HOUR, HOUR), (-20_000, -20_000), (-HOUR, 0)] {
+    for (offset_ms, followed_ms) in cases([(HOUR, HOUR), (-20_000, -20_000), (-HOUR, 0)]) {
         let pods = fleet(&[0; 3]).await;
         pods.iter().for_each(|it| it.machine.set(offset_ms));
         pass(50).await;
@@ -164,7 +165,7 @@ fn set_all(pods: &[Pod], offset_ms: i64) {
 
 #[tokio::test(start_paused = true)]
 async fn clocks_that_are_corrected_again_and_again_are_followed() {
-    for (size, step_ms, every) in [(1, 3_500, 32), (3, 3_500, 32), (3, -3_500, 32), (2, 3_500, 8)] {
+    for (size, step_ms, every) in cases([(3, 3_500, 32), (1, 3_500, 32), (3, -3_500, 32), (2, 3_500, 8)]) {
         let pods = fleet(&vec![0; size]).await;
         for count in 1..=128 / every {
             set_all(&pods, count * step_ms);

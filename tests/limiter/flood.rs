@@ -112,7 +112,13 @@ fn quotas_from_peers_are_capped_and_the_excess_is_counted() {
 fn tracked_replicas_are_capped_and_the_excess_is_counted() {
     let limiter = limiter();
     let capacity = usize::from(u16::MAX) as u128 - 2; // Minus this replica and the peer that it already knows.
-    for number in 0..capacity + 10 {
+    // Checking the invariants after each of these rows would take quadratic time.
+    limiter.with_ledger(|ledger, now| {
+        for number in 0..capacity {
+            ledger.handle_message(replica(1), Message::Row(row(2 + number, "gpt", 0)), now);
+        }
+    });
+    for number in capacity..capacity + 10 {
         receive(&limiter, 1, Message::Row(row(2 + number, "gpt", 0)));
     }
     assert_eq!(limiter.status().ignored.too_many_replicas, 10);

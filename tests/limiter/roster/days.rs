@@ -7,6 +7,7 @@ use quotum::{Claim, Limiter, Mode, Portion, Preset, Quota};
 
 use super::{MINUTE, quota, settings};
 use crate::fleet::{DEPLOYMENT, Fleet, ManualClock, address};
+use crate::size::{cases, size};
 
 /// 16:40 UTC.
 const START: u64 = super::START + 10 * 24 * 60 * MINUTE;
@@ -235,11 +236,11 @@ fn long_window_that_a_reload_adds_just_before_its_boundary_is_whole_after_it() {
     let boundary = START + 5 * MINUTE;
 
     // The pods' last windows of 55 s run from 25 s before the boundary until 30 s after it.
-    for (old_seconds, reloads) in [
+    for (old_seconds, reloads) in cases([
+        (60, [boundary - 20_000, boundary - 900, boundary + 20_000]),
         (60, [boundary - 900; 3]),
         (55, [boundary - 20_000; 3]),
-        (60, [boundary - 20_000, boundary - 900, boundary + 20_000]),
-    ] {
+    ]) {
         let mut fleet = Fleet::new(Quota::tokens(1_000_000).per(Duration::from_secs(old_seconds)), START);
         add(&mut fleet, reloads.len());
         for (pod, at) in reloads.iter().enumerate() {
@@ -425,7 +426,7 @@ fn lowered_day_shrinks_the_classes_shares_once() {
 
 #[test]
 fn thousand_daily_limits_are_taken_over_in_time() {
-    let names = || (0..1_000).map(|number| format!("model-{number}"));
+    let names = || (0..size(100, 1_000)).map(|number| format!("model-{number}"));
     let configure = |fleet: &mut Fleet, pod: usize| {
         let builder = names().fold(Limiter::builder(), |builder, name| builder.deployment(name, [day(900)]));
         fleet.pods[pod].limiter = fleet.pods[pod].limiter.reconfigure(builder).unwrap();

@@ -16,6 +16,7 @@ use quotum::{Caller, Claim, Preset, Quota};
 
 use super::{LIMIT, START, settings};
 use crate::fleet::{Fleet, NullStore, WakeCount, address, poll};
+use crate::size::{cases, size};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -300,7 +301,7 @@ fn two_sites_that_meet_again_never_hold_a_third_copy() {
     let minute = Quota::tokens(LIMIT).per_minute();
     for quota in [minute, minute.bucket(LIMIT)] {
         // The older site has two pods. All three meet and take over within these ticks.
-        for ticks in 0..=40 {
+        for ticks in (0..=40).step_by(size(10, 1)) {
             let mut pods = Pods::new(quota, 3);
             pods.names = 2;
             let mut pods = pods.started();
@@ -527,7 +528,7 @@ fn restarted_pod_gives_up_a_minutes_stored_rights_before_its_first_request() {
 
 #[test]
 fn usage_of_pods_without_takeovers_is_not_issued_again() {
-    for quota in [hour(), daily_bucket()] {
+    for quota in cases([hour(), daily_bucket()]) {
         let mut pods = Pods::new(quota, 3).with_state("rollback").started();
         for takes_over in [false, true, true] {
             pods.spend();

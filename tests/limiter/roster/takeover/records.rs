@@ -7,6 +7,7 @@ use quotum::ledger::{Ledger, Note, PART};
 
 use super::{LIMIT, Pods, long_quotas};
 use crate::fleet::DEPLOYMENT;
+use crate::size::cases;
 
 /// Less than any of the long quotas has released.
 const SPENT: u64 = 600;
@@ -100,7 +101,7 @@ fn peer_that_ends_without_a_summary_leaves_its_usage_unknown() {
 
 #[test]
 fn upgrade_does_not_refill_a_window_of_which_the_pods_were_handed_nothing() {
-    for (quota, is_reboot) in long_quotas(LIMIT).into_iter().flat_map(|quota| [(quota, false), (quota, true)]) {
+    for (quota, is_reboot) in cases(long_quotas(LIMIT)).flat_map(|quota| [(quota, false), (quota, true)]) {
         let mut pods = Pods::new(quota, 3).without_takeovers().with_state("spent").started();
         assert_eq!(pods.drain(), whole(quota));
         pods.roll_out();
@@ -156,7 +157,7 @@ fn limit_that_loads_late_is_part_of_the_upgrade() {
 
 #[test]
 fn usage_survives_a_reboot_and_stored_rights_do_not() {
-    for (quota, size) in long_quotas(LIMIT).into_iter().flat_map(|quota| [(quota, 1), (quota, 3)]) {
+    for (quota, size) in cases(long_quotas(LIMIT)).flat_map(|quota| [(quota, 1), (quota, 3)]) {
         for is_graceful in [true, false] {
             let mut pods = Pods::new(quota, size).with_state("reboot").started();
             pods.take(SPENT / 2);
