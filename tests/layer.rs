@@ -29,6 +29,9 @@ mod axum_layer;
 #[path = "contract/programs/mod.rs"]
 mod released_programs;
 
+#[path = "support/size.rs"]
+mod size;
+
 mod layer {
     mod dry_run;
     mod order;

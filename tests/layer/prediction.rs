@@ -12,6 +12,7 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
 use super::routes::Virtual;
+use crate::size::cases;
 use crate::*;
 
 const RESPONSE: &str = r#"{"choices":[],"usage":{"prompt_tokens":100,"completion_tokens":100,"total_tokens":200}}"#;
@@ -121,7 +122,7 @@ async fn overload(mut trial: Trial) -> [u64; 2] {
 
 #[tokio::test(start_paused = true)]
 async fn overload_of_one_limit_is_predicted_and_leaves_nothing_behind() {
-    for quota in quotas() {
+    for quota in cases(quotas()) {
         for (index, (of_deployment, of_users)) in [(quota, ample()), (ample(), quota)].into_iter().enumerate() {
             let enforced = overload(Trial::start(false, of_deployment, of_users).await).await;
             let predicted = overload(Trial::start(true, of_deployment, of_users).await).await;
