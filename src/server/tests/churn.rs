@@ -31,7 +31,8 @@ keys:
 
 const DEPLOYMENTS: &str = "
 deployments:
-  - model: m
+  - id: m
+    model: m
     upstream: http://upstream.invalid/v1
     provider: openai
     tokenizer: bytes
@@ -145,8 +146,10 @@ impl Fleet {
         let (path, callers) = (folder.join("quotum.yaml"), folder.join("callers.yaml"));
         std::fs::create_dir_all(&folder).unwrap();
         std::fs::write(&callers, CALLERS).unwrap();
-        std::fs::write(&path, format!("proxy: {{ callers_file: {callers:?}, forward_proxy: none }}{DEPLOYMENTS}"))
-            .unwrap();
+        // A config with budgets must name a state directory, although these pods' limiters use none.
+        let node = format!("node: {{ state_dir: {folder:?} }}");
+        let proxy = format!("proxy: {{ callers_file: {callers:?}, forward_proxy: none }}");
+        std::fs::write(&path, format!("{node}\n{proxy}{DEPLOYMENTS}")).unwrap();
         let config = Source { path: Some(path), flags: Flags::default() }.load().unwrap();
         std::fs::remove_dir_all(folder).unwrap();
         let (clock, network) = (VirtualClock(Instant::now()), Network::default());
