@@ -375,31 +375,44 @@ fn a_burst_waits_at_a_pod_whose_share_another_has_fetched() {
 fn burst_of_slow_responses_that_fits_is_served_if_it_reaches_the_pods_in_turn() {
     let mut failed = Vec::new();
     for start in crate::size::cases([10_000, 25_000, 40_000, 50_000, 57_000, 59_000, 59_500, 59_800]) {
-        let mut simulation = Simulation::with(
-            3,
-            Quota::tokens(100_000).per_minute(),
-            Tokenizer::Bytes,
-            |_| 15_000.0,
-            |fleet| {
-                fleet.policy.edge = Duration::from_millis(250);
-            },
-        );
-        for number in 0..84 {
-            simulation.run_until(MINUTE + start + 10 * number);
-            simulation
-                .send(number as usize / 28, Request { bytes: 400.0, max_tokens: None, prompt: 100.0, output: 200.0 });
-        }
-        simulation.decide_all();
+        let rejected = rejections_of_slow_burst(start, 0);
         // The end of a minute can cost a round of responses, so that the last request runs out of `burst_wait`.
-        failed.extend(
-            simulation
-                .rejected
-                .first()
-                .filter(|waited| **waited < 50_000 || simulation.rejected.len() > 1)
-                .map(|waited| (start, simulation.rejected.len(), *waited)),
-        );
+        if rejected.len() > 1 || rejected.iter().any(|waited| *waited < 50_000) {
+            failed.push((start, rejected));
+        }
     }
-    assert_eq!(failed, [], "the start of each burst, its rejections, and the first one's wait");
+    assert_eq!(failed, [], "the start of each burst, and the waits of its rejected requests");
+}
+
+#[test]
+fn pods_that_lent_their_shares_to_slow_responses_serve_requests_that_arrive_seconds_later() {
+    for start in crate::size::cases([10_000, 45_000, 50_000, 59_800]) {
+        for delay in crate::size::cases([6_000, 12_000]) {
+            assert_eq!(rejections_of_slow_burst(start, delay), [0; 0], "from {start} ms, with a delay of {delay} ms");
+        }
+    }
+}
+
+/// Sends a quarter of the limit to three pods in turn, from `start` ms into a minute, and returns the waits of the
+/// rejected requests. Responses take 15 s. The second and third pod get their requests `delay` ms late.
+fn rejections_of_slow_burst(start: u64, delay: u64) -> Vec<u64> {
+    let request = Request { bytes: 400.0, max_tokens: None, prompt: 100.0, output: 200.0 };
+    let mut simulation = Simulation::with(
+        3,
+        Quota::tokens(100_000).per_minute(),
+        Tokenizer::Bytes,
+        |_| 15_000.0,
+        |fleet| fleet.policy.edge = Duration::from_millis(250),
+    );
+
+    for number in 0..84 {
+        let pod = number as usize / 28;
+        simulation.run_until(MINUTE + start + 10 * number + if pod == 0 { 0 } else { delay });
+        simulation.send(pod, request);
+    }
+
+    simulation.decide_all();
+    simulation.rejected
 }
 
 #[test]

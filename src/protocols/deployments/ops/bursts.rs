@@ -50,17 +50,17 @@ impl Deployments {
             && self.will_have_capacity(fleet, limit, request, ahead(), now)
     }
 
-    /// Returns the first queued request of a class, unless rejections show that its traffic does not fit.
-    fn first_of_fitting_burst(&self, limit: LimitNo, class: ClassNo, now: Timestamp) -> Option<&AdmissionRequest> {
+    /// Returns whether rejections show that the traffic of a class does not fit.
+    fn is_rejecting(&self, limit: LimitNo, class: ClassNo, now: Timestamp) -> bool {
         let saturation = self.limits[limit].saturated.get(&class);
-        let has_rejected = saturation.is_some_and(|saturation| saturation.first_rejected(now).is_some());
-        if has_rejected { None } else { self.queues.first_of(limit, class) }
+        saturation.is_some_and(|saturation| saturation.first_rejected(now).is_some())
     }
 
     /// Returns whether refunds will come, from requests in flight or from those queued ahead. At the start of a window
     /// there are only the latter.
     fn expects_refunds(&self, fleet: &Fleet, limit: LimitNo, request: &AdmissionRequest, now: Timestamp) -> bool {
-        let first = self.first_of_fitting_burst(limit, request.class, now);
+        let first =
+            self.queues.first_of(limit, request.class).filter(|_| !self.is_rejecting(limit, request.class, now));
         self.limits.in_force(limit, now).any(|key| {
             let claimed = |claim: Claim| self.limits.keys[key].claimed(&claim);
             self.burst_refunds(fleet, key, request, now) > 0
@@ -161,9 +161,7 @@ impl Deployments {
         let unused = claim.saturating_sub(request.expected_usage().amount(unit));
         // Peers show no activity until their responses end, which in a burst can take longer than `wait`.
         let silence = match request.burst() {
-            Some(burst) if self.first_of_fitting_burst(state.limit, request.class, now).is_some() => {
-                burst.wait.max(request.wait)
-            }
+            Some(burst) if !self.is_rejecting(state.limit, request.class, now) => burst.wait.max(request.wait),
             _ => request.wait,
         };
         let at_peers = u128::from(self.net_transferred(fleet, key, request.class, silence, now)) * u128::from(unused)
