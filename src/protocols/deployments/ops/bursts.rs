@@ -59,8 +59,9 @@ impl Deployments {
     /// Returns whether refunds will come, from requests in flight or from those queued ahead. At the start of a window
     /// there are only the latter.
     fn expects_refunds(&self, fleet: &Fleet, limit: LimitNo, request: &AdmissionRequest, now: Timestamp) -> bool {
-        let first =
-            self.queues.first_of(limit, request.class).filter(|_| !self.is_rejecting(limit, request.class, now));
+        let is_rejecting = self.is_rejecting(limit, request.class, now);
+        let first = if is_rejecting { None } else { self.queues.first_of(limit, request.class) };
+
         self.limits.in_force(limit, now).any(|key| {
             let claimed = |claim: Claim| self.limits.keys[key].claimed(&claim);
             self.burst_refunds(fleet, key, request, now) > 0
